@@ -19,6 +19,7 @@ from controller.model.cluster import BlobKey, ClusterCa, StoredRegistry, bucket_
 from controller.model.cron import Schedule
 from controller.model.deployments import Deployment, DeploymentEvent
 from controller.model.events import Event
+from controller.model.forges import ForgeConnection
 from controller.model.forks import StoredFork
 from controller.model.formations import AutoscaleRule, Formation
 from controller.model.history import StoredHistory
@@ -207,6 +208,10 @@ AUDIT_INDEX = CATALOG.add(Table("/controller/audit/index/", SegmentSummary, owne
 
 # Sources, attempts to deploy, and alerts
 SOURCES = CATALOG.add(Table("/controller/webhooks/", StoredSource, owner=Owner.APP, backup=INCLUDE))
+FORGE_CONNECTIONS = CATALOG.add(
+    Table("/controller/forge_connections/", dict[str, ForgeConnection], owner=Owner.TEAM, backup=INCLUDE)
+)
+"""A team's connections by their host. Those of the apps without a team are named `no-team`."""
 WEBHOOK_QUEUES = CATALOG.add(Table("/controller/webhook_queues/", DeliveryQueue, owner=Owner.APP, backup=INCLUDE))
 WEBHOOK_OUTPUTS = CATALOG.add(
     Table("/controller/webhook_outputs/", str, owner=Owner.APP, backup=OMIT, is_json=False, is_derived=True)

@@ -21,10 +21,17 @@ from typing import IO
 import msgspec
 
 from controller.client import source_archive
-from controller.client.compose.project import LocalProject, ProjectFiles
+from controller.client.compose.project import DEFAULT_FILES, LocalProject, ProjectFiles
 from controller.client.source_archive import SourceFile
 from controller.compose.dialect import resolve_own_project
-from controller.compose.types import CheckoutContext, CheckoutOrder, CheckoutResult, ComposeReply, ResolveOrder
+from controller.compose.types import (
+    CheckoutContext,
+    CheckoutOrder,
+    CheckoutPreview,
+    CheckoutResult,
+    ComposeReply,
+    ResolveOrder,
+)
 from discovery.wire.errors import Invalid, ServiceError
 
 ROOT = "/repository"
@@ -103,22 +110,35 @@ def read_checkout(order: CheckoutOrder, directory: Path) -> CheckoutResult:
     local = LocalProject(
         options.files, name=order.name, profiles=options.profiles, env_files=options.env_files, source=files
     )
-    resolve_order = ResolveOrder(local.inputs, order.scheme, order.domain, order.variables, order.shell_variables)
+    inputs = msgspec.structs.replace(local.inputs, is_preview=order.is_preview)
+    resolve_order = ResolveOrder(inputs, order.scheme, order.domain, order.variables, order.shell_variables)
     resolution = resolve_own_project(resolve_order)
     project, contexts = local.complete(resolution)
-    return CheckoutResult(project=project, contexts=tuple(map(files.context, contexts)), warnings=resolution.warnings)
+    return CheckoutResult(
+        project=project,
+        contexts=tuple(map(files.context, contexts)),
+        warnings=resolution.warnings,
+        unset_variables=resolution.unset_variables,
+    )
+
+
+def preview_checkout(order: CheckoutOrder, directory: Path) -> CheckoutPreview:
+    """Like `read_checkout`, but a checkout without a compose file is no error."""
+    has_project = bool(order.options.files) or any(os.path.lexists(directory / name) for name in DEFAULT_FILES)
+    return CheckoutPreview(checkout=read_checkout(order, directory) if has_project else None)
 
 
 def answer(stream: IO[bytes]) -> bytes:
     """Carry out an order."""
     order = msgspec.json.decode(stream.readline(), type=CheckoutOrder)
-    reply: ComposeReply[CheckoutResult]
+    read = preview_checkout if order.is_preview else read_checkout
+    reply: ComposeReply[object]
     with tempfile.TemporaryDirectory() as parent:
         directory = Path(parent, "checkout")
         directory.mkdir()
         try:
             _extract(stream, directory)
-            reply = ComposeReply(read_checkout(order, directory))
+            reply = ComposeReply(read(order, directory))
         except ServiceError as error:
             reply = ComposeReply(error=error.to_body())
     return msgspec.json.encode(reply)

@@ -154,6 +154,14 @@ def _guess_port(project: ComposeProject, name: str) -> int:
     return next((port for port in candidates if port and network.may_be_http(ComposePort(port))), 0)
 
 
+def publishable_port(project: ComposeProject, name: str) -> int:
+    """Return the port to offer a URL for, or 0 if the service has none or must stay private."""
+    port = _guess_port(project, name)
+    is_database = routes.is_database_port(project.services[name], ComposePort(port))
+    is_private = isolation.is_internal(project, name) or proxy_labels.find_restriction(project, name)
+    return 0 if is_database or is_private else port
+
+
 def propose_entry(project: ComposeProject, names: Iterable[str]) -> tuple[str, ...]:
     """Return a value for `--publish` with the one of these services that visitors most likely open, or nothing."""
     # If the entry is restricted, the best other candidate would be the back end that it protects.

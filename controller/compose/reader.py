@@ -12,24 +12,50 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 import msgspec
 
 from controller.compose.types import ComposeProject, OtherKey, check_service_count
-from controller.model.compose import ComposeInputs, ComposeResolution, LocalPath, ResolvedProject, is_system_path
+from controller.model.compose import (
+    ComposeInputs,
+    ComposeResolution,
+    LocalPath,
+    ResolvedProject,
+    UnsetVariable,
+    is_system_path,
+)
 from discovery.wire.errors import Invalid, NotFound
 
 COMPOSE_VERSION = "5.5.1"
 """The version in the recipe of system-dashboard. That build reports its own version as `dev`."""
 _MISSING_VARIABLE = re.compile(r"required variable (\w+) is missing a value(.*)")
+_UNSET_VARIABLE = re.compile(r'The "(\w+)" variable is not set')
+_MISSING_DETAIL = "missing_variables"
+_PLACEHOLDER = "1"
+"""Compose accepts this as a port, a number, an image and a name."""
+_PREVIEW_RUNS_MAX = 8
 _LOG_LINE = re.compile(r'time="[^"]*" level=\w+ msg="(.*)"')
 
 
 def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
     """Run Compose on a copy of the client's files. Raises `Invalid` or `NotFound`."""
+    placeholders: dict[str, str] = {}
+    # Compose stops at the first file that lacks required variables, so another run can find further ones.
+    for _ in range(_PREVIEW_RUNS_MAX - 1 if inputs.is_preview else 0):
+        try:
+            return _resolve(inputs, placeholders)
+        except Invalid as error:
+            if _MISSING_DETAIL not in error.detail:
+                raise
+            placeholders |= dict.fromkeys(error.detail[_MISSING_DETAIL], _PLACEHOLDER)
+    return _resolve(inputs, placeholders)
+
+
+def _resolve(inputs: ComposeInputs, placeholders: dict[str, str]) -> ComposeResolution:
+    inputs = msgspec.structs.replace(inputs, variables=inputs.variables | placeholders)
     if not inputs.files:
         raise Invalid("the request names no compose file")
     directory = posixpath.dirname(inputs.files[0])
@@ -61,7 +87,19 @@ def resolve_project(inputs: ComposeInputs) -> ComposeResolution:
         mounts=tuple(sorted(set(map(posixpath.normpath, _mounted_paths(project))))),
         builds=tuple(sorted(local_builds)),
         warnings=warnings,
+        unset_variables=_unset_variables(project, warnings, placeholders) if inputs.is_preview else (),
     )
+
+
+def _unset_variables(
+    project: ComposeProject, warnings: Sequence[str], required_names: Collection[str]
+) -> tuple[UnsetVariable, ...]:
+    """Return the required variables, those that became empty, and those that a service lists without a value."""
+    names = {name for warning in warnings for name in _UNSET_VARIABLE.findall(warning)}
+    for service in project.services.values():
+        names.update(name for name, value in service.environment.items() if value is None and name.isidentifier())
+    names.update(required_names)
+    return tuple(UnsetVariable(name=name, is_required=name in required_names) for name in sorted(names))
 
 
 def decode_project(resolved: ResolvedProject) -> ComposeProject:
@@ -141,7 +179,9 @@ def _run_config(
             explanations = "".join(f"\n{name}{text}" for name, text in missing.items() if text)
             hint = "set each in .env, or with `flynn compose env set NAME=VALUE` (for review copies, add --review)"
             message = f"the compose file requires a value for {', '.join(missing)}"
-            raise Invalid(message[:2000], hint=hint + explanations[:2000])
+            error = Invalid(message[:2000], hint=hint + explanations[:2000])
+            error.detail[_MISSING_DETAIL] = list(missing)
+            raise error
         reason = " ".join(line.strip() for line in lines if not _LOG_LINE.fullmatch(line))[:2000]
         reason = reason or "it was killed, probably for lack of memory"
         raise Invalid(f"Compose {COMPOSE_VERSION} cannot read the compose file: {reason}", hint="correct the file")

@@ -31,6 +31,7 @@ from controller.compose.types import (
 )
 from controller.model.app_config import SIZE_UNITS, AppConfig, ProcessConfig, ResourceConfig, SourceConfig
 from controller.model.apps import Link, ProcessNetworks
+from controller.model.compose import ServiceAddresses
 from controller.model.names import is_web, service_name
 from controller.model.releases import RELEASE_PROCESS
 from controller.model.routes import NewRoute
@@ -126,7 +127,21 @@ class _ProjectTranslator:
             networks={main: self._networks(main) for main in apps},
             process_code={main: self._process_code(main) for main in apps},
             proposal=self._proposal(),
+            services=tuple(item for name in self._services for item in self._addresses(name)),
         )
+
+    def _addresses(self, name: str) -> list[ServiceAddresses]:
+        """Describe each public HTTP port of a service, or else the port that could become public."""
+        by_port: dict[int, list[str]] = {}
+        for port, host, path in routes.public_endpoints(self._services[name]):
+            by_port.setdefault(port, []).append(self._domain(name, host) + path.rstrip("/"))
+        if not by_port and not self._runs_once(name):
+            by_port[publishing.publishable_port(self._project, name)] = []
+        return [
+            ServiceAddresses(service=name, port=port, default_address=self._domain(name), addresses=tuple(addresses))
+            for port, addresses in by_port.items()
+            if port
+        ]
 
     def _proposal(self) -> tuple[str, ...]:
         if self._state.apps or any(map(self._domains, self._services)):

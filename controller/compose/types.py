@@ -17,7 +17,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from controller.model.app_config import AppConfig
 from controller.model.apps import ProcessNetworks
 from controller.model.builds import COMPOSE_ARGS_VARIABLE, COMPOSE_DOCKERFILE_VARIABLE, UploadInfo
-from controller.model.compose import PATHS_MAX, ComposeInputs, LocalPath, ResolvedProject
+from controller.model.compose import (
+    PATHS_MAX,
+    ComposeInputs,
+    LocalPath,
+    ResolvedProject,
+    ServiceAddresses,
+    UnsetVariable,
+)
 from controller.model.compose_overrides import ComposeOverrides
 from controller.model.projects import CheckoutOptions
 from discovery.wire.errors import ErrorBody, Invalid
@@ -323,6 +330,7 @@ class ProjectTranslation:
     process_code: dict[str, dict[str, AppConfig]] = field(default_factory=dict)
     """By main service and process type, the source and build variables of an image that differs from the app's."""
     proposal: tuple[str, ...] = ()
+    services: tuple[ServiceAddresses, ...] = ()
 
 
 class ResolveOrder(Struct, frozen=True, omit_defaults=True, tag="resolve"):
@@ -339,7 +347,10 @@ class ResolveOrder(Struct, frozen=True, omit_defaults=True, tag="resolve"):
 
 
 class CheckoutOrder(Struct, frozen=True, kw_only=True):
-    """Asks the checkout job for a `CheckoutResult`. See `ProjectSettings` and `ResolveOrder` for the fields."""
+    """Asks the checkout job for a `CheckoutResult`. See `ProjectSettings` and `ResolveOrder` for the fields.
+
+    With `is_preview`, it asks for a `CheckoutPreview` instead. `ComposeInputs` describes the other effect of that.
+    """
 
     name: str
     options: CheckoutOptions
@@ -348,6 +359,7 @@ class CheckoutOrder(Struct, frozen=True, kw_only=True):
     env_files: dict[str, str]
     scheme: str
     domain: str
+    is_preview: bool = False
 
 
 class CheckoutContext(Struct, frozen=True, kw_only=True):
@@ -363,6 +375,13 @@ class CheckoutResult(Struct, frozen=True, kw_only=True):
     project: ResolvedProject
     contexts: Annotated[tuple[CheckoutContext, ...], Meta(max_length=PATHS_MAX)]
     warnings: tuple[str, ...]
+    unset_variables: tuple[UnsetVariable, ...] = ()
+
+
+class CheckoutPreview(Struct, frozen=True, kw_only=True):
+    """What a commit contains. `checkout` is `None` if the order names no compose file, and Compose would find none."""
+
+    checkout: CheckoutResult | None
 
 
 class TranslateOrder(Struct, frozen=True, tag="translate"):

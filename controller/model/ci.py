@@ -56,11 +56,16 @@ class NewWebhook(GitBranch, frozen=True, kw_only=True):
 
 
 class ForgeHook(msgspec.Struct, frozen=True, kw_only=True):
-    """A hook that the controller has created in the forge. It `is_confirmed` once a delivery has arrived."""
+    """A hook that the controller has created in the forge. It `is_confirmed` once a delivery has arrived.
+
+    The test delivery of Gitea and GitLab looks like a push of the latest commit. If that is `deployed_commit`, which
+    a user's own attempt already deploys, the delivery only confirms the hook.
+    """
 
     url: str
     forge: ForgeKind
     is_confirmed: bool = False
+    deployed_commit: str = ""
 
 
 class StoredSource(msgspec.Struct, frozen=True, kw_only=True):

@@ -63,6 +63,32 @@ class ComposeInputs(Struct, frozen=True, kw_only=True):
     name: NameStr = ""
     stored_project: NameStr | UnsetType = UNSET
     """The project whose stored variables complete `variables`."""
+    is_preview: bool | UnsetType = UNSET
+    """Whether a required variable without a value gets a placeholder. Such a result must not be deployed."""
+
+
+class UnsetVariable(Struct, frozen=True, kw_only=True):
+    """A variable that a compose file refers to, and that has neither a value nor a default."""
+
+    name: NameStr
+    is_required: bool = False
+
+
+class ServiceAddresses(Struct, frozen=True, kw_only=True):
+    """A port of a service that serves HTTP, or is likely to. An address is `HOST[/PATH]`, and a private port has none.
+
+    `default_address` is the one that the service gets if it is published without a host.
+    """
+
+    service: str
+    port: int
+    default_address: str
+    addresses: tuple[str, ...] = ()
+
+    @property
+    def target(self) -> str:
+        """The start of an entry of `ComposeRequest.published`."""
+        return f"{self.service}:{self.port}"
 
 
 class LocalFile(Struct, frozen=True):
@@ -118,6 +144,7 @@ class ComposeResolution(Struct, frozen=True, kw_only=True):
     mounts: tuple[str, ...] = ()
     builds: tuple[tuple[str, str], ...] = ()
     warnings: tuple[str, ...] = ()
+    unset_variables: tuple[UnsetVariable, ...] = ()
 
 
 class ComposeContext(Struct, frozen=True, kw_only=True):
@@ -184,6 +211,7 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     `denial` is the error that the caller would get for applying a valid plan now, such as a missing permission.
     `steps` is the list that the deploy runs. A new image can add to it, if it declares other ports or volumes.
     `proposal` is a guess at `ComposeRequest.published` for a new project without a URL. It is not part of this plan.
+    `services` has the plan's HTTP routes. `cautions` has all else that a commit would need an approval for.
     """
 
     lines: tuple[str, ...] = ()
@@ -195,6 +223,8 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     denial: ErrorBody | None = None
     steps: tuple[str, ...] | UnsetType = UNSET
     proposal: tuple[str, ...] | UnsetType = UNSET
+    services: tuple[ServiceAddresses, ...] = ()
+    cautions: tuple[str, ...] = ()
 
     def step_lines(self) -> list[str]:
         """Return the steps as a numbered list with a heading, or nothing if there are none."""

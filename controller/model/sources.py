@@ -8,16 +8,19 @@ from msgspec import Meta, Struct
 
 from controller.model.builds import CommitInfo, CommitStr, DeployProgress, GitBranch
 from controller.model.ci import AttemptState, AttemptTrigger, WebhookInfo, WebhookOptions
+from controller.model.compose import ComposePlan, UnsetVariable
 from controller.model.errors import ApprovalRequired, ChangeCancelled, ChangeFailed
 from controller.model.projects import Approval, CheckoutOptions
 from controller.model.rehearsals import RehearsalReport
 from discovery.wire.errors import Remedy, ServiceError
-from discovery.wire.limits import LineStr, NameStr, max_items
+from discovery.wire.limits import LineStr, NameStr, TextStr, max_entries, max_items
 
 SOURCES_API_VERSION = 4
 """The first version of the API that has stored sources, attempts and the settings of projects."""
 SET_SOURCE_TIMEOUT_S = 120.0
 """How long a client waits while the controller talks to the forge."""
+FIRST_DEPLOY_TIMEOUT_S = 600.0
+"""How long a client waits while jobs fetch a repository and read its compose files."""
 REPORT_INTERVAL_S = 1.0
 """How often the log of a running attempt is stored, and how soon a cancellation is noticed."""
 REPORT_LINES_MAX = 200
@@ -28,6 +31,7 @@ class NewSource(Struct, frozen=True, kw_only=True):
 
     Attributes:
         token_from: The app whose stored token to use, if `git` has none. By default, the source keeps its own.
+        uses_team_token: Whether to use the token of the team's connection to the same server, if `git` has none.
         has_private_submodules: Whether the token also fetches submodules, and thus any repository that a commit names.
         checkout: Where the compose files are. It turns an app without code into the source app of a new project.
     """
@@ -36,6 +40,7 @@ class NewSource(Struct, frozen=True, kw_only=True):
     image_reference: LineStr = ""
     options: WebhookOptions = WebhookOptions()
     token_from: NameStr = ""
+    uses_team_token: bool = False
     has_private_submodules: bool = False
     checkout: CheckoutOptions | None = None
 
@@ -48,6 +53,7 @@ class SourceInfo(Struct, frozen=True, kw_only=True):
         webhook: Describes the repository, if the source is one.
         path: The app's directory in the repository, which its variable `APP_BASE` selects.
         is_default: See `StoredSource`.
+        has_private_submodules: See `NewSource`.
         has_hook: Whether the controller has created the hook in the forge.
         hook_problem: Why pushes may not arrive, or an empty string.
     """
@@ -58,6 +64,7 @@ class SourceInfo(Struct, frozen=True, kw_only=True):
     path: str = ""
     image_reference: str = ""
     is_default: bool = False
+    has_private_submodules: bool = False
     has_hook: bool = False
     hook_problem: str = ""
 
@@ -175,6 +182,43 @@ class DeployAttempt(Struct, frozen=True, kw_only=True):
             hint = f"fix the cause, and deploy again; `{command} log {self.number}` repeats the log"
             return ChangeFailed(f"deploy {self.number} failed: {self.detail}", hint=hint)
         return None
+
+
+class FirstDeploy(Struct, frozen=True, kw_only=True):
+    """A request to plan or to start the first deploy of an app. With `source.checkout`, it becomes a project.
+
+    Attributes:
+        variables: Those of the app, or those of the project.
+        domain: A further domain for an app.
+        published: The addresses of a project's services, as in `ProjectOptions`.
+        commit, approval: Those of the `FirstDeployPlan` that the user has seen. They are ignored for a plan.
+    """
+
+    source: NewSource
+    variables: Annotated[dict[str, TextStr], max_entries(1024)] = {}
+    domain: NameStr = ""
+    published: Annotated[tuple[LineStr, ...], max_items(256)] = ()
+    commit: Annotated[NameStr, Meta(pattern=r"^([0-9a-f]{40})?\Z")] = ""
+    approval: Approval | None = None
+
+
+class FirstDeployPlan(Struct, frozen=True, kw_only=True):
+    """The latest commit of a branch. It has a `project` if a checkout was requested, and a compose file was found.
+
+    `approval` covers all of the project's plan. It is `None` if the plan cannot be applied.
+    """
+
+    commit: str
+    project: ComposePlan | None = None
+    unset_variables: tuple[UnsetVariable, ...] = ()
+    approval: Approval | None = None
+
+
+class StartedDeploy(Struct, frozen=True, kw_only=True):
+    """The first attempt of an app or a project. `hook_problem` says why pushes may not arrive, if a hook was wanted."""
+
+    attempt: DeployAttempt
+    hook_problem: str = ""
 
 
 class AttemptEvent(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Keep what a user has entered under "New app", to confirm its plan or to correct it after a failure.
+"""Keep a pasted compose file while it is deployed, so that the user can correct it after a failure.
 
 A form holds secrets, so it exists only in this process. A change does not depend on it.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from controller.model.builds import NewBuild
-from controller.model.compose import ComposePlan, TemplateResolution
 from discovery import clock
 
 KEPT_MAX, KEPT_PER_OWNER_MAX = 50, 10
@@ -17,27 +15,16 @@ RETENTION_S = 3600.0
 
 @dataclass(frozen=True, kw_only=True)
 class AppDraft:
-    """What to deploy: `build` into the app `app_id`, or else `compose_file` or `resolution` as the project `name`.
-
-    `variables` is the text of a dotenv file. `plan` is set while it awaits confirmation.
-    """
+    """The form of the project `name`. `variables` is a dotenv file. A template from a catalog has no `compose_file`."""
 
     name: str = ""
     team: str = ""
-    variables: str = ""
-    app_id: str = ""
-    build: NewBuild | None = None
     compose_file: str = ""
-    resolution: TemplateResolution | None = None
-    plan: ComposePlan | None = None
-
-    @property
-    def source(self) -> str:
-        return "compose" if self.build is None else "git" if self.build.git else "image"
+    variables: str = ""
 
 
 class AppDrafts:
-    """The recent drafts of all users, by the ID of their plan or change."""
+    """The recent drafts of all users, by the ID of their change."""
 
     def __init__(self) -> None:
         self._drafts: dict[tuple[str, str], tuple[float, AppDraft]] = {}

@@ -40,7 +40,7 @@ APP_TABS = {
     "Deploys": ("deploys", "review-apps"),
     "Monitoring": ("logs", "metrics"),
     "Data": ("databases", "volumes", "history"),
-    "Configuration": ("variables", "routes", "members", "settings"),
+    "Configuration": ("variables", "routes", "source", "members", "settings"),
 }
 """The groups of an app's pages, with the last segment of each page's path."""
 _TABS_OF_JOBS = frozenset({"processes", "run", "cron", "terminal", "logs", "metrics", "databases", "volumes", "routes"})

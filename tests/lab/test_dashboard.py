@@ -97,17 +97,18 @@ async def become_administrator(page: Page, link: str) -> None:
 
 async def create_app(page: Page, repository_url: str) -> None:
     await navigate(page, "New app")
+    await page.get_by_role("link", name="Git URL").click()
     await page.get_by_label("Name", exact=True).fill(APP)
     await page.get_by_label("Repository URL").fill(repository_url)
     await page.get_by_label("Access token").fill(TOKEN)
     await page.get_by_label("Variables").fill("GREETING=Hello")
+    await press(page, "Show plan")
+    await expect(page.get_by_text("is built as one app")).to_be_visible(timeout=SLOW_STEP_TIMEOUT_MS)
     await press(page, "Deploy")
-    # Only the page of an unfinished deploy has a stream.
-    await expect(page.locator("#output[data-stream]")).to_contain_text("Python", timeout=SLOW_STEP_TIMEOUT_MS)
-    await expect(page.locator("#creation-state")).not_to_have_text("Deploying", timeout=SLOW_STEP_TIMEOUT_MS)
-    await expect(page.locator("#creation-state"), await page.inner_text("main")).to_have_text("Done")
-    await page.get_by_role("link", name="Go to app").click()
-    await page.wait_for_url(f"/apps/{APP}")
+    await page.wait_for_url(f"/apps/{APP}/attempts/1", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("main")).to_contain_text("Python", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("main .state", has_text="Deployed")).to_be_visible(timeout=SLOW_STEP_TIMEOUT_MS)
+    await page.goto(f"/apps/{APP}")
 
 
 async def add_postgres(page: Page) -> None:

@@ -30,6 +30,7 @@ _OMITTED_TABLES: Sequence[Table[Any]] = (
     APP_LOG_DRAINS,
     tables.SCHEDULES,
     *(tables.SOURCES, tables.WEBHOOK_QUEUES),  # A delivery reports its status to the forge.
+    tables.FORGE_CONNECTIONS,  # A new app would create a hook in the real repository.
     # These could start workers.
     *(tables.FORMATIONS, tables.AUTOSCALE_RULES, tables.DEPLOYMENTS, tables.DEPLOYMENT_LOCKS, tables.DEPLOYMENT_EVENTS),
 )

@@ -273,6 +273,7 @@ class KitState:
 _SECRET_TABLES: dict[str, Table[Any]] = {
     "the shared variables": tables.SHARED_VARIABLES,
     "the webhooks and their secrets": tables.SOURCES,
+    "the tokens of forges": tables.FORGE_CONNECTIONS,
     "the variables of compose projects": tables.PROJECT_SETTINGS,
     "the registry logins": tables.REGISTRIES,
     "the settings of the identity provider": tables.OIDC_PROVIDER,

@@ -43,7 +43,7 @@ from discovery.wire.errors import Forbidden, Invalid
 
 T = TypeVar("T")
 
-_DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _OVERRIDE_FILES = tuple(f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml"))
 _SHORT_BIND = re.compile(r"((?:[A-Za-z]:[/\\]|[.~/\\])[^:]*)(:.*)")
 _SCALAR = re.compile(r"((?:[&!]\S*\s+)*).*?(\s*)", re.DOTALL)
@@ -238,7 +238,7 @@ class LocalProject:
         for directory in (PurePosixPath(self._cwd), *PurePosixPath(self._cwd).parents):
             main_files, override_files = (
                 [str(directory / name) for name in names if self._source.local(str(directory / name)).exists()]
-                for names in (_DEFAULT_FILES, _OVERRIDE_FILES)
+                for names in (DEFAULT_FILES, _OVERRIDE_FILES)
             )
             if main_files:
                 return main_files[:1] + override_files[:1]

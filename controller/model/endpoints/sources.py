@@ -10,10 +10,13 @@ from controller.model.sources import (
     AttemptEvent,
     AttemptReport,
     DeployAttempt,
+    FirstDeploy,
+    FirstDeployPlan,
     NewAttempt,
     NewSource,
     PushedAttempt,
     SourceInfo,
+    StartedDeploy,
 )
 
 GET_SOURCE = JsonEndpoint("GET", UrlPath[str]("/apps/{app}/source"), Permission.WEBHOOK_READ, response=SourceInfo)
@@ -22,6 +25,16 @@ SET_SOURCE = JsonEndpoint(
 )
 REMOVE_SOURCE = JsonEndpoint(
     "DELETE", UrlPath[str]("/apps/{app}/source"), Permission.WEBHOOK_WRITE, response=SourceInfo
+)
+PLAN_FIRST_DEPLOY = JsonEndpoint(
+    "POST",
+    UrlPath[str]("/apps/{app}/first-deploy/plan"),
+    Permission.WEBHOOK_WRITE,
+    body=FirstDeploy,
+    response=FirstDeployPlan,
+)
+START_FIRST_DEPLOY = JsonEndpoint(
+    "POST", UrlPath[str]("/apps/{app}/first-deploy"), Permission.WEBHOOK_WRITE, body=FirstDeploy, response=StartedDeploy
 )
 
 GET_PROJECT = JsonEndpoint("GET", UrlPath[str]("/apps/{app}/project"), Permission.APP_READ, response=ProjectInfo)

@@ -45,7 +45,7 @@ from controller.server.api.endpoints import (
     volumes,
 )
 from controller.server.api.endpoints.auth import credentials, signin, tokens, users
-from controller.server.api.endpoints.ci import attempts, builds, projects, sources
+from controller.server.api.endpoints.ci import attempts, builds, first_deploy, forges, projects, sources
 from controller.server.api.endpoints.edge import (
     access_log,
     autoscaling,
@@ -121,6 +121,8 @@ _RESOURCE_ENDPOINTS = (
     *compose.endpoints,
     *projects.endpoints,
     *sources.endpoints,
+    *first_deploy.endpoints,
+    *forges.endpoints,
     *attempts.endpoints,
     *jobs.endpoints,
     *tunnels.endpoints,

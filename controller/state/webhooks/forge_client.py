@@ -1,4 +1,4 @@
-"""Read the refs and checks of a repository, set commit statuses, and manage the hook that reports pushes.
+"""Find repositories, read their refs and checks, set commit statuses, and manage the hook that reports pushes.
 
 Every URL derives from the configured one, so the token goes only to its own forge. The sources are gitprotocol-v2(5),
 GitHub's REST API ("Commit statuses", "Checks" and "Repository webhooks"), GitLab's Commits API and Project webhooks
@@ -12,13 +12,14 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Literal, Protocol, TypeVar
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import msgspec
 
 from controller.model.builds import GitBranch, is_branch
 from controller.model.ci import ForgeKind
 from controller.model.errors import ForgeError
+from controller.model.forges import LISTED_REPOSITORIES_MAX, ForgeConnection, ForgeRepository, is_repository_name
 
 T = TypeVar("T")
 P = TypeVar("P")
@@ -30,6 +31,7 @@ CONTEXT_PREFIX = "flynn/"
 """Starts the name of every app's statuses. None counts as a check, or two apps would wait for each other."""
 PAGE_SIZE = 100
 PAGES_MAX = 10
+REPOSITORY_PAGES_MAX = 5
 REFS_MAX = 5000
 _STATE_NAMES = {
     "github": {"canceled": "error"},
@@ -102,8 +104,18 @@ class _ListedHook(msgspec.Struct, frozen=True):
     config: _HookConfig = _HookConfig()
 
 
+class _ListedRepository(msgspec.Struct, frozen=True):
+    full_name: _ForgeText = ""
+    path_with_namespace: _ForgeText = ""  # GitLab
+    default_branch: _ForgeText | None = None
+
+
+class _GiteaSearchPage(msgspec.Struct, frozen=True):
+    data: list[_ListedRepository]
+
+
 class ForgeSender(Protocol):
-    """`ForgeTransport.send` for one app."""
+    """`ForgeTransport.send` for one app or team."""
 
     async def __call__(self, url: str, headers: Mapping[str, str], body: bytes, method: str = "") -> bytes: ...
 
@@ -115,10 +127,57 @@ def api_url(forge: ForgeKind | None, repository_url: str) -> str:
     if forge == "gitlab":
         return f"{origin}/api/v4/projects/{quote(unquote(path), safe='')}"
     if forge == "github":
-        root = "https://api.github.com" if url.hostname == "github.com" else f"{origin}/api/v3"
-        return f"{root}/repos/{path}"
+        return f"{_github_api_root(repository_url)}/repos/{path}"
     segments = path.split("/")  # Gitea can be installed below a path.
     return "/".join([origin, *segments[:-2], "api/v1/repos", *segments[-2:]])
+
+
+def _github_api_root(url: str) -> str:
+    parts = urlsplit(url)
+    return "https://api.github.com" if parts.hostname == "github.com" else f"{parts.scheme}://{parts.netloc}/api/v3"
+
+
+async def find_repositories(send: ForgeSender, connection: ForgeConnection, search: str) -> list[ForgeRepository]:
+    """Return the repositories whose names contain `search`, the most recently changed first. Raises `ForgeError`.
+
+    GitHub cannot search among the repositories of a token, so only those on the first pages are found there.
+    """
+    found: dict[str, ForgeRepository] = {}
+    for number in range(1, REPOSITORY_PAGES_MAX + 1):
+        page = await _repository_page(send, connection, search, number)
+        for item in page:
+            name = item.path_with_namespace or item.full_name
+            if is_repository_name(name) and search.lower() in name.lower():
+                found[name] = ForgeRepository(name=name, default_branch=item.default_branch or "main")
+        is_last = not page or (len(page) < PAGE_SIZE and connection.kind != "gitea")  # Gitea can shorten every page.
+        if is_last or len(found) >= LISTED_REPOSITORIES_MAX:
+            break
+    return list(found.values())[:LISTED_REPOSITORIES_MAX]
+
+
+async def _repository_page(
+    send: ForgeSender, connection: ForgeConnection, search: str, number: int
+) -> list[_ListedRepository]:
+    if connection.kind == "github":
+        url = f"{_github_api_root(connection.url)}/user/repos?sort=pushed&per_page={PAGE_SIZE}"
+    elif connection.kind == "gitlab":
+        query = urlencode({"search": search, "search_namespaces": "true", "order_by": "last_activity_at"})
+        url = f"{connection.url}/api/v4/projects?membership=true&simple=true&{query}&per_page={PAGE_SIZE}"
+    else:  # Gitea's /user/repos would need a further scope, read:user.
+        query = urlencode({"q": search, "sort": "updated", "order": "desc"})
+        url = f"{connection.url}/api/v1/repos/search?{query}&limit={PAGE_SIZE}"
+    _, _, token = connection.token.rpartition(":")
+    body = await send(f"{url}&page={number}", {"Authorization": f"Bearer {token}"}, b"")
+    if connection.kind == "gitea":
+        return _decode(connection.kind, body, _GiteaSearchPage).data[:PAGE_SIZE]
+    return _decode(connection.kind, body, list[_ListedRepository])[:PAGE_SIZE]
+
+
+def _decode(forge: ForgeKind | None, body: bytes, into: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body, type=into)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ForgeError(f"the response does not match the API of {forge}; check --forge") from error
 
 
 class ForgeClient:
@@ -194,7 +253,7 @@ class ForgeClient:
             settings["active"] = True
             settings["events"] = ["push", "pull_request"]
             settings["config"] = {"url": url, "secret": secret, "content_type": "json"}
-        return self._decode(await self._call("hooks", msgspec.json.encode(settings)), _ListedHook).id
+        return _decode(self._forge, await self._call("hooks", msgspec.json.encode(settings)), _ListedHook).id
 
     async def test_hook(self, id: int) -> None:
         """Ask the forge for a test delivery. Gitea reports success even if it sends none."""
@@ -207,19 +266,13 @@ class ForgeClient:
             if url in (hook.url, hook.config.url):
                 await self._call(f"hooks/{hook.id}", method="DELETE")
 
-    def _decode(self, body: bytes, into: type[T]) -> T:
-        try:
-            return msgspec.json.decode(body, type=into)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise ForgeError(f"the response does not match the API of {self._forge}; check --forge") from error
-
     async def _list(self, path: str, page_type: type[P], items_of: Callable[[P], list[T]]) -> list[T]:
         """Read all pages by number. The Link header is ignored, because it could name another server."""
         items: list[T] = []
         is_gitea = self._forge == "gitea"  # Its settings can shorten every page.
         for number in range(1, PAGES_MAX + 1):
             body = await self._call(f"{path}?page={number}&{'limit' if is_gitea else 'per_page'}={PAGE_SIZE}")
-            page = items_of(self._decode(body, page_type))
+            page = items_of(_decode(self._forge, body, page_type))
             items += page
             if len(items) > PAGES_MAX * PAGE_SIZE:
                 break

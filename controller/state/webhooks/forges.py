@@ -79,9 +79,12 @@ def authenticate(headers: Mapping[str, str], body: bytes, secret: str) -> None:
 
 
 def interpret(
-    headers: Mapping[str, str], body: bytes, git: GitBranch, tag_pattern: str = ""
+    headers: Mapping[str, str], body: bytes, git: GitBranch, tag_pattern: str = "", deployed_commit: str = ""
 ) -> tuple[Delivery, PullRequest | None]:
-    """Return what an authenticated request asks for, and the pull request that it updates. Raises `Invalid`."""
+    """Return what an authenticated request asks for, and the pull request that it updates. Raises `Invalid`.
+
+    A push of `deployed_commit` is ignored.
+    """
     event = headers.get("x-github-event") or headers.get("x-gitlab-event") or "unknown"
     is_push = event in ("push", "Push Hook", "Tag Push Hook")
     if not is_push and event not in ("pull_request", "Merge Request Hook"):
@@ -97,16 +100,18 @@ def interpret(
             return _ignored("push" if is_push else "pull request", f"it is from another repository: {name[:100]!r}")
         if is_push and tag_pattern:
             return _interpret_tag(payload, tag_pattern)
-        return _interpret_push(payload, git) if is_push else _interpret_pull_request(payload, git)
+        return _interpret_push(payload, git, deployed_commit) if is_push else _interpret_pull_request(payload, git)
     except (msgspec.MsgspecError, ValueError, KeyError, RecursionError) as error:
         raise Invalid(f"malformed {event} payload: {error}", hint="use the content type application/json") from error
 
 
-def _interpret_push(payload: _ForgePayload, git: GitBranch) -> tuple[Delivery, None]:
+def _interpret_push(payload: _ForgePayload, git: GitBranch, deployed_commit: str) -> tuple[Delivery, None]:
     if payload.ref != f"refs/heads/{git.branch}":
         return _ignored("push", f"{payload.ref[:100]!r} is not the deployed branch")
     if not payload.after.strip("0"):
         return _ignored("push", f"{git.branch} was deleted")
+    if payload.after == deployed_commit:
+        return _ignored("push", "the hook works, and this commit already has a deploy")
     return Delivery(event="push", action="deploy", branch=git.branch), None
 
 

@@ -137,9 +137,11 @@ class WebhookService:
             raise DeadlineExceeded(f"the request body was not received within {BODY_TIMEOUT_S:g} s") from error
         forges.authenticate(headers, body, source.secret)
         charge(len(body))
+        deployed_commit = ""
         if source.hook and not source.hook.is_confirmed:
+            deployed_commit = source.hook.deployed_commit
             await tables.SOURCES.update(self._store.raw, app_id, _with_confirmed_hook)
-        delivery, pull = forges.interpret(headers, body, git, _tag_pattern(source))
+        delivery, pull = forges.interpret(headers, body, git, _tag_pattern(source), deployed_commit)
         delivery = replace(delivery, received_at=clock.now_s())
         if source.options and delivery.action in ("deploy", "review"):
             delivery = replace(delivery, forge=ForgeProgress())

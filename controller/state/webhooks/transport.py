@@ -44,14 +44,18 @@ class ForgeTransport:
         self._team_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def send(self, app: App, url: str, headers: Mapping[str, str], body: bytes, method: str = "") -> bytes:
-        """POST `body`, or GET if it is empty, unless there is a `method`.
+        """Send a request for an app, as `send_for` does."""
+        return await self.send_for(app.team_id or app.id, url, headers, body, method)
+
+    async def send_for(self, owner: str, url: str, headers: Mapping[str, str], body: bytes, method: str = "") -> bytes:
+        """POST `body`, or GET if it is empty, unless there is a `method`. Requests of one `owner` share a limit.
 
         Return the body of a 2xx response, or raise `ForgeError`.
         """
         target, nodes = urlsplit(url), await self._nodes.list()
         node_addresses = {address for node in nodes for address in (node.address, external_address(node))}
         node_addresses |= _gateways()
-        slots = self._team_slots.setdefault(app.team_id or app.id, asyncio.Semaphore(TEAM_REQUESTS_MAX))
+        slots = self._team_slots.setdefault(owner, asyncio.Semaphore(TEAM_REQUESTS_MAX))
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S), slots:
                 address, port = await _resolve(target.hostname or ""), target.port or _DEFAULT_PORTS[target.scheme]

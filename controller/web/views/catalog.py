@@ -1,10 +1,7 @@
-"""Find a template, and plan its installation or a project's upgrade. "New app" shows and applies the plan."""
+"""Find a template, and install it or upgrade a project. "New app" shows the progress."""
 
 from __future__ import annotations
 
-import secrets
-
-import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
@@ -15,14 +12,21 @@ from controller.model.catalog import (
     TemplateRequest,
     default_project_name,
 )
+from controller.model.compose import UnsetVariable
 from controller.model.endpoints.catalog import GET_TEMPLATE, LIST_CATALOG_PROJECTS, RESOLVE_TEMPLATE, SEARCH_CATALOG
-from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S, PLAN_PROJECT
-from controller.model.envfile import parse_env_file
+from controller.model.endpoints.compose import COMPOSE_TIMEOUT_S
 from controller.model.permissions import Permission
 from controller.web.drafts import AppDraft
 from controller.web.pages import PageGroup, PageRequest
+from controller.web.plan_form import PlanForm
 from controller.web.security import is_from_other_origin
-from controller.web.views.new_app import SOURCE_FORM_MAX_BYTES, check_compose_access, show_draft, team_choices
+from controller.web.views.new_app import (
+    SOURCE_FORM_MAX_BYTES,
+    check_compose_access,
+    deploy_project,
+    own_teams,
+    plan_project,
+)
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 pages = PageGroup()
@@ -59,28 +63,30 @@ async def show_template(request: PageRequest) -> Response:
         details=details,
         catalog=_catalog(request),
         name=default_project_name(details.entry.name),
-        teams=await team_choices(request),
+        teams=await own_teams(request),
     )
 
 
-@pages.add("POST", "/catalog/templates/{template}", Permission.APP_CREATE)
-async def plan_installation(request: PageRequest) -> Response:
-    await check_compose_access(request, request.text("team"))
-    variables = parse_env_file(request.text("variables").encode(), "the variables")
-    variables |= {key.removeprefix("set."): value for key, value in request.form.items() if key.startswith("set.")}
+@pages.add("POST", "/catalog/templates/{template}", Permission.APP_CREATE, form_max_bytes=SOURCE_FORM_MAX_BYTES)
+async def install(request: PageRequest) -> Response:
+    await check_compose_access(request)
     wanted = TemplateRequest(
         project=request.text("name"),
         template=request.http.path["template"],
         catalog=request.text("catalog"),
         team=request.text("team"),
-        options=TemplateOptions(variables=variables, urls={"": request.text("url")} if request.text("url") else {}),
     )
-    return await _show_plan(request, wanted)
+    return await _plan_or_deploy(request, wanted)
 
 
-@pages.add("POST", "/catalog/projects/{project}/upgrade", Permission.APP_CREATE)
-async def plan_upgrade(request: PageRequest) -> Response:
-    return await _show_plan(request, TemplateRequest(project=request.http.path["project"]))
+@pages.add("GET", "/catalog/projects/{project}/upgrade", Permission.APP_CREATE)
+async def show_upgrade(request: PageRequest) -> Response:
+    return request.render("catalog/upgrade.html", project=request.http.path["project"])
+
+
+@pages.add("POST", "/catalog/projects/{project}/upgrade", Permission.APP_CREATE, form_max_bytes=SOURCE_FORM_MAX_BYTES)
+async def upgrade(request: PageRequest) -> Response:
+    return await _plan_or_deploy(request, TemplateRequest(project=request.http.path["project"]))
 
 
 def _catalog(request: PageRequest) -> str:
@@ -90,22 +96,33 @@ def _catalog(request: PageRequest) -> str:
     return catalog
 
 
-async def _show_plan(request: PageRequest, wanted: TemplateRequest) -> Response:
+async def _plan_or_deploy(request: PageRequest, wanted: TemplateRequest) -> Response:
+    form = PlanForm(request, [wanted.project, wanted.template, wanted.catalog, wanted.team])
+    wanted = replace(wanted, options=TemplateOptions(variables=form.variables, urls=_own_urls(form, wanted.project)))
     resolution = await request.api.send(RESOLVE_TEMPLATE(body=wanted), timeout_s=COMPOSE_TIMEOUT_S)
-    command = (
-        f"flynn catalog install {wanted.template}" if wanted.template else f"flynn catalog upgrade {wanted.project}"
-    )
-    if resolution.missing:
-        message = f"{wanted.project} needs a value for {', '.join(resolution.missing)}"
-        raise Invalid(message, hint=f"run `{command} --set NAME=VALUE`")
-    if len(msgspec.json.encode(resolution)) > SOURCE_FORM_MAX_BYTES:  # A draft stays in memory.
-        raise Invalid("this template is too large for the dashboard", hint=f"run `{command}`")
     body = replace(resolution.request, pulls=bool(request.text("pull")))
-    plan = await request.api.send(PLAN_PROJECT(body=body), timeout_s=COMPOSE_TIMEOUT_S)
-    draft = AppDraft(
-        name=wanted.project,
-        team=body.team,
-        resolution=replace(resolution, request=body),
-        plan=replace(plan, notes=resolution.notes + plan.notes),
+    plan, details = await plan_project(request, body)
+    details += resolution.summary  # It names the template's version.
+    if not resolution.missing and form.is_confirmed(plan, details):
+        return await deploy_project(request, body, plan, AppDraft(name=wanted.project, team=body.team))
+    plan = replace(
+        plan,
+        services=tuple(item for item in plan.services if item.addresses),  # Only the template can publish a service.
+        notes=(*resolution.notes, *(() if body.pulls else resolution.image_notices), *plan.notes),
     )
-    return show_draft(request, secrets.token_hex(16), draft)
+    missing = [UnsetVariable(name=name, is_required=True) for name in resolution.missing]
+    return form.render(plan, details, missing, summary=resolution.summary)
+
+
+def _own_urls(form: PlanForm, project: str) -> dict[str, str]:
+    """Return the value for `TemplateOptions.urls`. Unlike a route, such a URL also reaches the template's variables."""
+    urls = {}
+    for item, addresses in form.domains.items():
+        new_hosts = {address.partition("/")[0] for address in addresses if address not in item.addresses}
+        if len(new_hosts) > 1:
+            raise Invalid(f"{item.service} can have only one domain", hint="its Routes tab adds further ones later")
+        if new_hosts:
+            # The template's hosts are called PROJECT-NAME.DOMAIN until they are replaced.
+            default = next((old for old in item.addresses if old.startswith(f"{project}-")), item.default_address)
+            urls[default.partition(".")[0].removeprefix(f"{project}-")] = f"https://{new_hosts.pop()}"
+    return urls

@@ -129,6 +129,8 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/webhook"): None,
         ("PUT", "/apps/{app}/source"): {},
         ("DELETE", "/apps/{app}/source"): None,
+        ("POST", "/apps/{app}/first-deploy"): {"source": {}},
+        ("POST", "/apps/{app}/first-deploy/plan"): {"source": {}},
         ("PATCH", "/apps/{app}/project"): {},
         ("POST", "/apps/{app}/attempts"): {},
         ("POST", "/apps/{app}/attempts/{number}/retry"): None,

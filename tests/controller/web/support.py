@@ -83,6 +83,12 @@ async def finish(web: PageClient, controller: ControllerDaemon, path: str, form:
     return location
 
 
+def plan_fields(fragment: str) -> dict[str, str]:
+    """Return what a browser would post from the fields of a plan, for its Deploy button."""
+    inputs = re.findall(r'<input [^>]*?name="([^"]+)"[^>]*? value="([^"]*)"', fragment)
+    return {name: html.unescape(value) for name, value in inputs} | {"action": "deploy"}
+
+
 def name_of(page: WebPage) -> str:
     return f"{page.method} {page.path}"
 
@@ -93,7 +99,7 @@ async def visit(web: PageClient, page: WebPage, headers: Mapping[str, str] = {},
     return await web.request(page.method, path, headers={**(UPGRADE if page.kind == "websocket" else {}), **headers})
 
 
-def plan_fields(page: str) -> dict[str, object]:
+def confirmation_fields(page: str) -> dict[str, object]:
     """Return the hidden fields of the form that confirms a page's plan."""
     form = page.partition(' id="plan"')[2].partition("</form>")[0]
     assert form, page
@@ -105,7 +111,7 @@ def plan_fields(page: str) -> dict[str, object]:
 
 async def confirm(web: PageClient, path: str, name: str) -> str:
     """Confirm the plan at `path` twice, as a double click does. Return the page that follows its change."""
-    form = plan_fields((await web.get(path)).text) | {"confirm": name}
+    form = confirmation_fields((await web.get(path)).text) | {"confirm": name}
     (location,) = {(await web.post(path.partition("?")[0], form)).headers["Location"] for _ in range(2)}
 
     async def has_ended() -> bool:

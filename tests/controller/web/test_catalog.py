@@ -9,7 +9,7 @@ from controller.daemon import ControllerDaemon
 from tests.controller import compose_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds
-from tests.controller.web.support import finish
+from tests.controller.web.support import finish, plan_fields
 from tests.support import catalog
 from tests.support.browser import assert_accessible, browser_page
 from tests.support.catalog import ServedCatalog
@@ -21,9 +21,11 @@ host, served_catalog = compose_cluster.host, catalog.served_catalog
 NOTES = """
     services:
       app: {image: 'notes:1', entrypoint: [serve], environment: [KEY=$SERVICE_PASSWORD_KEY, 'OWNER=${OWNER:?}']}
+      site: {image: site, entrypoint: [serve], environment: [SERVICE_URL_SITE_80]}
     """
 
 
+@pytest.mark.usefixtures("probes")
 async def test_template_is_installed_and_upgraded_within_its_team(
     *,
     web: PageClient,
@@ -37,16 +39,19 @@ async def test_template_is_installed_and_upgraded_within_its_team(
     url = served_catalog.publish_coolify("notes", NOTES, "<b>notes")
     for path in ("/catalog", "/catalog/templates/notes"):
         assert "&lt;b&gt;notes" in (await web.get(f"{path}?catalog={url}")).text
-    form = {"name": "notes", "team": "sales", "catalog": url, "set.OWNER": "me"}
+    form = {"name": "notes", "team": "sales", "catalog": url}
     async with FakeBuilds(client, host).serve(discovery):
-        plan = (await web.post("/catalog/templates/notes", form)).headers["Location"]
+        form |= plan_fields((await web.post("/catalog/templates/notes", form)).text)
+        assert "still need a value" in (await web.post("/catalog/templates/notes", form)).text
         assert not host.app_starts()
-        assert "Go to app" in (await web.get(await finish(web, controller, f"{plan}/apply", {}))).text
+        form |= {"variable.OWNER": "me", "domain.site:80": "notes.example.com"}
+        assert "Go to app" in (await web.get(await finish(web, controller, "/catalog/templates/notes", form))).text
+        assert "https://notes.example.com" in (await client.current_release("notes-site")).env.values()
         served_catalog.publish_coolify("notes", NOTES + "  worker: {image: worker, entrypoint: [work]}")
-        plan = (await web.post("/catalog/projects/notes/upgrade")).headers["Location"]
-        text = (await web.get(plan)).text
-        assert ("+ notes-worker" in text, host.app_starts()[0].env["KEY"] in text) == (True, False)
-        await finish(web, controller, f"{plan}/apply", {})
+        text = (await web.post("/catalog/projects/notes/upgrade")).text
+        key = (await client.current_release("notes-app")).env["KEY"]
+        assert ("+ notes-worker" in text, key in text) == (True, False)
+        await finish(web, controller, "/catalog/projects/notes/upgrade", plan_fields(text))
     assert (await controller.store.app("notes-worker")).team_id == team.id
 
 
@@ -62,7 +67,7 @@ async def test_browser_gets_from_a_search_to_a_plan(web: PageClient, served_cata
         await expect(page.get_by_text("Take notes")).to_be_visible()
         await assert_accessible(page)
         await page.get_by_text("Take notes").click()
-        await page.get_by_label("OWNER").fill("me")
+        await page.get_by_label("OWNER", exact=True).fill("me")
         await assert_accessible(page)
         await page.get_by_role("button", name="Show plan").click()
         await expect(page.locator("main")).to_contain_text("+ notes-app from notes:1")

@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
-from playwright.async_api import expect
 
 from controller.compose.reader import decode_project, resolve_project
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
-from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
-from controller.model.endpoints.releases import GET_CURRENT_RELEASE
+from controller.model.builds import GitBranch, NewBuild
 from controller.web.drafts import KEPT_MAX, RETENTION_S, AppDraft, AppDrafts
 from controller.web.views.new_app import pasted_inputs
 from discovery.wire.errors import Invalid
 from tests.controller import compose_cluster
 from tests.controller.client import FullControllerClient
 from tests.controller.compose_cluster import ComposeHost, FakeBuilds
-from tests.controller.web.support import finish
-from tests.support.browser import assert_accessible, browser_page
+from tests.controller.web.support import finish, plan_fields
 from tests.support.dashboard_client import PageClient
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
@@ -30,61 +26,15 @@ from tests.support.users import sign_in
 host = compose_cluster.host
 
 
-@pytest.mark.real_time
-@pytest.mark.slow
-async def test_build_survives_a_reload_is_private_and_can_be_retried(
-    web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    images, may_end = [], asyncio.Event()
-
-    async def build(app: App, new: NewBuild, requester: str, **_: bool) -> AsyncIterator[BuildEvent]:
-        images.append(new.image_reference)
-        yield BuildEvent(lines=("\x1b[1m<b>pulling</b>",))
-        await may_end.wait()
-        if new.image_reference == "typo":
-            raise Invalid("no such image")
-        yield BuildEvent(outcome=BuildOutcome())
-
-    monkeypatch.setattr(controller.backend.builds, "build", build)  # This controller has no git-receive.
-    grant = RoleGrant(role="deployer", team_id=(await controller.backend.directory.add_team("shop")).id)
-    alice, bob = [replace(web, token=await sign_in(controller, name, grant)) for name in ("alice", "bob")]
-    form = {"name": "site", "team": "shop", "source": "image", "image": "typo", "variables": "A=1"}
-    assert "its secrets" in (await alice.post("/new", form | {"source": "compose", "compose": "x"})).text
-    path = (await alice.post("/new", form)).headers["Location"]
-    async with browser_page(web.origin, web.address, alice.token) as page:
-        for _ in range(2):
-            await page.goto(path)
-            await expect(page.locator("#output")).to_contain_text("<b>pulling</b>")
-        assert "already in progress" in (await alice.post("/new", form)).text
-        for other in (bob, web):
-            replies = [
-                await other.get(path),
-                await other.get(f"{path}/output"),
-                await other.post(f"{path}/retry", form),
-            ]
-            assert {reply.status for reply in replies} == {404}
-        may_end.set()
-        await expect(page.get_by_text("no such image")).to_be_visible()
-        await expect(page.locator("#output")).to_contain_text("pulling")
-        await assert_accessible(page)
-        await page.get_by_label("Image").fill("tiny")
-        await page.get_by_role("button", name="Retry").click()
-        await expect(page.get_by_role("link", name="Go to app")).to_be_visible()
-    assert images == ["typo", "tiny"]
-
-
-@pytest.mark.real_time
 async def test_plan_changes_nothing_and_cannot_interpolate_the_dashboards_environment(
-    web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+    web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch, host: ComposeHost
 ) -> None:
     monkeypatch.setenv("DASHBOARD_KEY", "leaked")
     apps = await controller.store.apps()
     text = "services: {web: {image: '$IMAGE:${DASHBOARD_KEY:-unset}', ports: ['80:80']}}"
     reply = await web.post("/new", {"name": "shop", "source": "compose", "compose": text, "variables": "IMAGE=tiny"})
-    async with browser_page(web.origin, web.address, web.token) as page:
-        await page.goto(reply.headers["Location"])
-        await expect(page.locator("main")).to_contain_text("+ shop-web from tiny:unset")
-        await expect(page.get_by_text("port 80 is assumed to be HTTP")).to_be_visible()
+    assert "+ shop-web from tiny:unset" in reply.text
+    assert "port 80 is assumed to be HTTP" in reply.text
     assert await controller.store.apps() == apps
 
 
@@ -100,35 +50,41 @@ async def test_pasted_values_keep_their_meaning_and_mounted_paths_are_not_read()
 
 
 @pytest.mark.usefixtures("probes")
-async def test_only_a_confirmed_plan_is_deployed_and_variables_are_set_only_with_the_code(
+async def test_pasted_file_is_deployed_only_with_a_plan_that_was_seen(
     web: PageClient,
     controller: ControllerDaemon,
     client: FullControllerClient,
     host: ComposeHost,
     discovery: MemoryDiscovery,
 ) -> None:
-    async def plan(service: str) -> str:
-        return (await web.post("/new", form | {"compose": f"services: {{api: {service}}}"})).headers["Location"]
-
-    async def deploy(path: str, **fields: str) -> str:
-        return (await web.get(await finish(web, controller, path, fields))).text
+    async def planned(service: str) -> dict[str, str]:
+        fields = form | {"compose": f"services: {{api: {service}}}"}
+        return fields | plan_fields((await web.post("/new", fields)).text)
 
     team = await controller.backend.directory.add_team("sales")
     form = {"name": "shop", "team": "sales", "source": "compose"}
     for malformed in ("[", "include: [other.yaml]"):
         assert "cannot read the compose file" in (await web.post("/new", form | {"compose": malformed})).text
-    refused = await plan("{build: .}")
-    assert "./Dockerfile does not exist" in (await web.get(refused)).text
-    assert (await web.post(f"{refused}/apply")).status == 412
+    assert "./Dockerfile does not exist" in (await web.post("/new", await planned("{build: .}"))).text
     async with FakeBuilds(client, host, {"web": ("serve",)}).serve(discovery):
-        outdated = await plan("{image: a, entrypoint: serve}")
-        assert "Go to app" in await deploy(await plan("{image: a, entrypoint: serve, environment: [A=1]}") + "/apply")
-        assert (await controller.store.app("shop-api")).team_id == team.id
-        assert "modified after its plan" in await deploy(f"{outdated}/apply")
-        assert "no such image" in await deploy("/new", name="blog", source="image", image="missing", variables="A=1")
-        assert "Go to app" in await deploy("/new", name="blog", source="image", image="app:1", variables="B=2")
-    assert (await client.send(GET_CURRENT_RELEASE("blog"))).env == {"B": "2"}
-    assert (await web.get("/new")).text.count('id="creation-') == 4
+        failing = await planned("{image: missing, entrypoint: serve}") | {"variables": "A=kept"}
+        failed_id = (await finish(web, controller, "/new", failing)).removeprefix("/new/")
+        assert "Correct and retry" in (await web.get(f"/new/{failed_id}")).text
+        retry = (await web.get(f"/new?source=compose&draft={failed_id}")).text
+        assert "image: missing" in retry
+        assert "A=kept" in retry
+
+        outdated = await planned("{image: a, entrypoint: serve}")
+        service = "{image: a, entrypoint: serve, expose: [80], environment: ['A=${KEY:?}']}"
+        fields = await planned(service)
+        assert "still need a value" in (await web.post("/new", fields)).text
+        fields |= {"variable.KEY": "a$b", "domain.api:80": "https://Shop.example.com/"}
+        assert "Go to app" in (await web.get(await finish(web, controller, "/new", fields))).text
+        assert "has changed since you saw it" in (await web.post("/new", outdated)).text
+        assert "variable.KEY" not in await planned(service), "the project has stored it"
+    assert (await controller.store.app("shop-api")).team_id == team.id
+    assert (await client.current_release("shop-api")).env["A"] == "a$b"
+    assert "shop.example.com" in {route.domain for route in await client.all_routes()}
 
 
 async def test_drafts_are_limited_for_each_owner_in_total_and_in_time() -> None:
@@ -143,7 +99,7 @@ async def test_drafts_are_limited_for_each_owner_in_total_and_in_time() -> None:
     assert not drafts.get("ann", "k")
 
 
-async def test_attempt_is_private_and_keeps_its_token_only_for_the_same_repository(
+async def test_deployer_deploys_once_without_a_source_and_only_its_author_sees_the_progress(
     web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     builds = []
@@ -155,27 +111,17 @@ async def test_attempt_is_private_and_keeps_its_token_only_for_the_same_reposito
     monkeypatch.setattr(controller.backend.builds, "build", build)
     grant = RoleGrant(role="deployer", team_id=(await controller.backend.directory.add_team("shop")).id)
     ann, bob = [replace(web, token=await sign_in(controller, name, grant)) for name in ("ann", "bob")]
+    assert "Connect your forge" not in (await ann.get("/new")).text
     form = {"name": "site", "team": "shop", "source": "git", "url": "https://a.test/a", "token": "t"}
-    for wrong in ({"team": ""}, {"url": "file:///a"}, {"variables": "?"}, {"source": "image"}, {"source": "compose"}):
+    assert "Nothing has been deployed" in (await ann.post("/new", form)).text
+    form |= {"action": "deploy", "request_id": "once"}
+    for wrong in ({"team": ""}, {"url": "file:///a"}, {"variables": "?"}, {"source": "image"}):
         assert (await ann.post("/new", form | wrong)).status == 400
-    assert (await ann.post("/new", form | {"source": "compose", "compose": "x"})).status == 403
-    await finish(ann, controller, "/new", form)
+    for refused in ({"source": "compose", "compose": "x"}, {"source": "forge"}, {"domain": "a.example.com"}):
+        assert (await ann.post("/new", form | refused)).status == 403
     path = await finish(ann, controller, "/new", form)
+    assert await finish(ann, controller, "/new", form) == path
+    assert builds == [NewBuild(git=GitBranch(url=form["url"], branch="main", token="t"))]
     assert (await web.post("/new", form | {"team": ""})).status == 409
-    assert [(await user.get(url)).status for user, url in ((ann, path), (bob, path), (ann, "/new/1"))] == [
-        200,
-        404,
-        404,
-    ]
-    assert (await ann.post(f"{path}/apply")).status == 412
-    for url in (form["url"], "https://b.test/a"):
-        await finish(ann, controller, f"{path}/retry", {"url": url})
-    assert builds[2:] == [
-        NewBuild(git=GitBranch(url=form["url"], branch="main", token="t")),
-        NewBuild(git=GitBranch(url="https://b.test/a", branch="main")),
-    ]
-    other_team = await controller.backend.directory.add_team("other")
-    await controller.backend.directory.change_grants(
-        "ann", lambda _: [RoleGrant(role="deployer", team_id=other_team.id)]
-    )
-    assert (await ann.get(path)).status == 404
+    assert "no such repository" in (await ann.get(path)).text
+    assert [(await bob.get(url)).status for url in (path, f"{path}/output")] == [404, 404]

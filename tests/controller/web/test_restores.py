@@ -23,7 +23,7 @@ from tests.controller.loops.databases.support import servers as servers
 from tests.controller.server.changes.rollback_support import Project
 from tests.controller.server.changes.rollback_support import project as project
 from tests.controller.server.changes.rollback_support import shop as shop
-from tests.controller.web.support import confirm, plan_fields
+from tests.controller.web.support import confirm, confirmation_fields
 from tests.support.browser import assert_accessible, browser_page, take_screenshots
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
@@ -71,7 +71,7 @@ async def test_one_confirmation_returns_code_and_data_and_another_undoes_that(
 async def test_wrong_name_or_outdated_plan_starts_nothing(web: PageClient, project: Project) -> None:
     client = project.shop.client
     await deploy_migration(project)
-    fields = plan_fields((await web.get(ROLLBACK)).text)
+    fields = confirmation_fields((await web.get(ROLLBACK)).text)
     assert (await web.post(ROLLBACK, fields | {"confirm": "shop"})).status == 400
     assert (await web.post(ROLLBACK, fields | {"confirm": "store", "plan_digest": ""})).status == 412
     await project.deploy(await new_release(client, await client.app("worker"), "serve", "fixed"))

@@ -17,7 +17,7 @@ from tests.controller.loops.volume_backups.support import BackedUpShop
 from tests.controller.loops.volume_backups.support import shop as shop
 from tests.controller.state.fleet.volume_support import cluster as cluster
 from tests.controller.web.conftest import DASHBOARD_KEY
-from tests.controller.web.support import plan_fields
+from tests.controller.web.support import confirmation_fields
 from tests.support.dashboard import add_dashboard_route
 from tests.support.dashboard_client import PageClient, running_dashboard
 
@@ -49,6 +49,6 @@ async def test_volume_is_restored_from_the_plan_of_a_time_and_switched_back(
     assert await shop.store.volumes(shop.app.id) != original
 
     assert f"{RESTORE}?undo=1" in (await web.get("/apps/shop/volumes")).text
-    undo = plan_fields((await web.get(f"{RESTORE}?undo=1")).text) | {"confirm": "shop"}
+    undo = confirmation_fields((await web.get(f"{RESTORE}?undo=1")).text) | {"confirm": "shop"}
     assert [(await web.post(RESTORE, undo)).status for _ in range(2)] == [303, 412]
     assert await shop.store.volumes(shop.app.id) == original

@@ -32,6 +32,7 @@ from tests.support.ports import free_port
 APP = App(id="id-shop", name="shop")
 OLD, NEW = "1" * 40, "2" * 40
 API_ROOTS = {"github": "/api/v3/repos/team/", "gitlab": "/api/v4/projects/team%2F", "gitea": "/api/v1/repos/team/"}
+REPOSITORY_LISTS = {"github": "/api/v3/user/repos", "gitlab": "/api/v4/projects", "gitea": "/api/v1/repos/search"}
 STATES = {
     "github": "error failure pending success",
     "gitlab": "pending running success failed canceled",
@@ -100,6 +101,7 @@ class SimulatedForge:
     request_count: int = 0
     hooks: dict[int, SimulatedHook] = field(default_factory=dict)
     cluster_url: str = ""
+    repositories: list[str] = field(default_factory=lambda: ["team/shop"])
 
     def states(self, commit: str) -> list[str]:
         return [item["state"] for item in self.posted if item["sha"] == commit]
@@ -124,6 +126,8 @@ class SimulatedForge:
             return 200, "".join(f"{len(line) + 4:04x}{line}" for line in lines) + "0000"
         if f"Authorization: Bearer {self.token}\r\n" not in head:
             return 401, head
+        if path == REPOSITORY_LISTS[self.kind]:
+            return 200, json.dumps(self._repository_page(int(parse_qs(query)["page"][0])))
         repository, _, path = path.removeprefix(API_ROOTS[self.kind]).partition("/")
         if path.startswith("hooks"):
             return await self._respond_for_hooks(repository, method, path, query, body)
@@ -145,6 +149,12 @@ class SimulatedForge:
         }
         return 200, json.dumps(responses[re.sub(r"/\w{40}", "", f"{self.kind}/{path}")])
 
+    def _repository_page(self, number: int) -> object:
+        size = 50 if self.kind == "gitea" else 100
+        key = "path_with_namespace" if self.kind == "gitlab" else "full_name"
+        page = [{key: name, "default_branch": "main"} for name in self.repositories[(number - 1) * size :][:size]]
+        return {"ok": True, "data": page} if self.kind == "gitea" else page
+
     async def _respond_for_hooks(
         self, repository: str, method: str, path: str, query: str, body: bytes
     ) -> tuple[int, str]:
@@ -160,7 +170,8 @@ class SimulatedForge:
                 del self.hooks[int(id)]
                 return 204, ""
             case "POST", ["hooks", id, action] if int(id) in hooks and action == HOOK_TESTS[self.kind]:
-                event = ForgeRequest("github", "ping", b"{}") if self.kind == "github" else push_event(self.kind)
+                push = push_event(self.kind, self.refs.get("heads/main", OLD))
+                event = ForgeRequest("github", "ping", b"{}") if self.kind == "github" else push
                 await self._deliver(hooks[int(id)], event)
                 return 204, ""
         return 404, "{}"

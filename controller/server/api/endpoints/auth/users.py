@@ -148,6 +148,7 @@ async def delete_team(request: ApiRequest[None]) -> None:
     await request.backend.directory.remove_team(request.target)
     await tables.QUOTAS.delete(request.backend.store.raw, request.target.id)
     await tables.SHARED_VARIABLES.delete(request.backend.store.raw, request.target.id)
+    await tables.FORGE_CONNECTIONS.delete(request.backend.store.raw, request.target.id)
 
 
 @endpoints.add(MOVE_APP)

@@ -28,12 +28,14 @@ from controller.model.ci import (
 from controller.model.endpoints.sources import GET_SOURCE, REMOVE_SOURCE, SET_SOURCE
 from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, RECEIVE_DELIVERY, REMOVE_WEBHOOK
 from controller.model.errors import ForgeError, TooManyRequests
+from controller.model.forges import origin_of
 from controller.model.permissions import Permission, check_permission, has_role
 from controller.model.projects import ProjectEdit, deployed_project, is_source_app
 from controller.model.sources import NewSource, SourceInfo
 from controller.server.api.endpoints.ci.projects import edit_settings, ensure_source_app, permitted_holder
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state import domains
+from controller.state.webhooks.connections import read_connections
 from controller.state.webhooks.service import check_source, new_secret
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Forbidden, Invalid, NotFound
@@ -68,22 +70,11 @@ async def set_source(request: ApiRequest[NewSource]) -> SourceInfo:
     """Store the source of an app or its project. With a forge, create its hook and wait for a test delivery."""
     backend = request.backend
     new = request.body
-    await cluster_version.require(backend.store.raw, cluster_version.RELEASE_1_2, "stored sources")
-    is_project = bool(deployed_project(request.app) or new.checkout)
-    if is_project and new.image_reference:
-        raise Invalid("the source of a project is a repository", hint="name each service's image in the compose file")
     edit = ProjectEdit(checkout=new.checkout)
     edit.check()
     old = await _replaced_source(request)
-    source = StoredSource(
-        git=await _with_token(request, old),
-        secret=old.secret if old else new_secret(),
-        options=UNSET if new.options == WebhookOptions() else new.options,
-        image_reference=new.image_reference or UNSET,
-        is_default=True,
-    )
-    check_source(source)
-    app = await ensure_source_app(request) if is_project else request.app
+    source = await requested_source(request, new, old)
+    app = await ensure_source_app(request) if _is_for_project(request.app, new) else request.app
     if new.checkout:
         await edit_settings(request, app, edit)
 
@@ -100,6 +91,36 @@ async def set_source(request: ApiRequest[NewSource]) -> SourceInfo:
     request.audit.discloses_secrets = bool(source.git and not source.hook)  # The user must enter the secret by hand.
     info = await _describe(backend, app, shows_secret=request.audit.discloses_secrets)
     return replace(info, hook_problem=problem or info.hook_problem)
+
+
+def _is_for_project(app: App, new: NewSource) -> bool:
+    return bool(deployed_project(app) or new.checkout)
+
+
+async def requested_source(request: ApiRequest[Any], new: NewSource, old: StoredSource | None) -> StoredSource:
+    """Check a request, and return the source that replaces `old`. It has no hook yet."""
+    await cluster_version.require(request.backend.store.raw, cluster_version.RELEASE_1_2, "stored sources")
+    if _is_for_project(request.app, new) and new.image_reference:
+        raise Invalid("the source of a project is a repository", hint="name each service's image in the compose file")
+    source = StoredSource(
+        git=await _with_token(request, new, old),
+        secret=old.secret if old else new_secret(),
+        options=UNSET if new.options == WebhookOptions() else new.options,
+        image_reference=new.image_reference or UNSET,
+        is_default=True,
+    )
+    check_source(source)
+    return source
+
+
+async def add_hook(backend: ApiBackend, app: App, source: StoredSource, *, deployed_commit: str) -> str:
+    """Give a stored source its hook, if it names a forge. Return why pushes may not arrive. Raises `Invalid`."""
+    if not (source.options and source.options.forge):
+        return ""
+    url = _webhook_url(await _public_url(backend), app)
+    hook = ForgeHook(url=url, forge=source.options.forge, deployed_commit=deployed_commit)
+    problem = await _store_with_hook(backend, app, replace(source, hook=hook))
+    return problem or (_UNCONFIRMED_HOOK if _is_unconfirmed(await backend.webhooks.find(app.id)) else "")
 
 
 @endpoints.add(REMOVE_SOURCE)
@@ -130,13 +151,12 @@ async def _readable_source(backend: ApiBackend, app: App) -> StoredSource | None
     return None
 
 
-async def _with_token(request: ApiRequest[NewSource], old: StoredSource | None) -> GitBranch | None:
+async def _with_token(request: ApiRequest[Any], new: NewSource, old: StoredSource | None) -> GitBranch | None:
     """Return the requested branch with its token, which may be a stored one.
 
     A forge's token usually opens all repositories of its owner, while the app's admin may be meant to see only one. So
     only an admin of the team can use a stored token for another repository, and it never goes to another server.
     """
-    new = request.body
     if new.git is None:
         return None
     git = replace(new.git, is_token_confined=not new.has_private_submodules)
@@ -145,10 +165,12 @@ async def _with_token(request: ApiRequest[NewSource], old: StoredSource | None) 
         _check_team_admin(request, action, alternative="omit --private-submodules")
     if git.token:
         return git
-    lender = await _lent_branch(request) if new.token_from else old and old.git
-    if not (lender and lender.token) or (_origin(lender.url) != _origin(git.url) and not new.token_from):
+    if new.uses_team_token:
+        return replace(git, token=await _team_token(request, git.url))
+    lender = await _lent_branch(request, new.token_from) if new.token_from else old and old.git
+    if not (lender and lender.token) or (origin_of(lender.url) != origin_of(git.url) and not new.token_from):
         return git
-    if _origin(lender.url) != _origin(git.url):
+    if origin_of(lender.url) != origin_of(git.url):
         raise Forbidden(f"the token of {new.token_from} is for another server", hint="pass a token with --token-stdin")
     if new.token_from or lender.url != git.url:
         action = "use a stored token for another repository or app"
@@ -156,8 +178,17 @@ async def _with_token(request: ApiRequest[NewSource], old: StoredSource | None) 
     return replace(git, token=lender.token)
 
 
-async def _lent_branch(request: ApiRequest[NewSource]) -> GitBranch:
-    lender = await request.find_app(request.body.token_from)
+async def _team_token(request: ApiRequest[Any], url: str) -> str:
+    _check_team_admin(request, "use the team's token", alternative="enter a token of your own")
+    connections = await read_connections(request.backend.store, request.app.team_id or "")
+    for connection in connections.values():
+        if origin_of(connection.url) == origin_of(url):
+            return connection.token
+    raise NotFound("the team has no token for the server of this repository", hint="enter a token of your own")
+
+
+async def _lent_branch(request: ApiRequest[Any], app_name: str) -> GitBranch:
+    lender = await request.find_app(app_name)
     check_permission(request.principal, Permission.WEBHOOK_WRITE, lender)
     if lender.team_id != request.app.team_id:
         raise Forbidden(f"the token of {lender.name} belongs to another team", hint="pass a token with --token-stdin")
@@ -169,15 +200,16 @@ async def _lent_branch(request: ApiRequest[NewSource]) -> GitBranch:
     return source.git
 
 
+def team_of(app: App) -> Team | None:
+    """Return the target for a permission that must cover more than the app: its team, or else the cluster."""
+    return Team(id=app.team_id, name="") if app.team_id else None
+
+
 def _check_team_admin(request: ApiRequest[Any], action: str, *, alternative: str) -> None:
-    team = Team(id=request.app.team_id, name="") if request.app.team_id else None
+    team = team_of(request.app)
     if not has_role(request.principal, RoleChoice(role="admin", can_read_secrets=True), team):
         message = f"only an admin of the {'team' if team else 'cluster'} with access to secrets can {action}"
         raise Forbidden(message, hint=f"ask such an admin, or {alternative}")
-
-
-def _origin(url: str) -> tuple[str, ...]:
-    return tuple(url.lower().split("/")[:3])
 
 
 def _repository_url(source: StoredSource) -> str:
@@ -246,6 +278,7 @@ async def _describe(backend: ApiBackend, app: App, *, shows_secret: bool = False
         path=release.env.get("APP_BASE", "") if release else "",
         image_reference=source.image_reference or "",
         is_default=bool(source.is_default),
+        has_private_submodules=bool(source.git and source.git.token and not source.git.is_token_confined),
         has_hook=bool(source.hook),
         hook_problem=_UNCONFIRMED_HOOK if _is_unconfirmed(source) else "",
     )

@@ -30,16 +30,30 @@ def approval_reasons(project: ProjectPlan) -> list[str]:
     A deploy plans several times, and each plan is compared with the approved sentences. So a sentence describes the
     result of a step, which stays the same, and not its difference from a state that the deploy itself changes.
     """
-    reasons = [f"{plan.target.name} {text}" for plan in project.apps.values() for text in _app_reasons(plan)]
+    reasons = _reasons(project, with_http_routes=True)
+    if len(reasons) > APPROVAL_REASONS_MAX:
+        message = f"the plan has {len(reasons)} parts that need an approval, and the limit is {APPROVAL_REASONS_MAX}"
+        raise Invalid(message, hint="deploy this commit with `flynn compose up`")
+    return reasons
+
+
+def cautions(project: ProjectPlan) -> tuple[str, ...]:
+    """Return the reasons for an approval except new HTTP routes, which a form shows as fields."""
+    return tuple(_reasons(project, with_http_routes=False))
+
+
+def _reasons(project: ProjectPlan, *, with_http_routes: bool) -> list[str]:
+    reasons = [
+        f"{plan.target.name} {text}"
+        for plan in project.apps.values()
+        for text in _app_reasons(plan, with_http_routes=with_http_routes)
+    ]
     reasons += _network_reasons(project)
     if any(not plan.snapshot.app.id for plan in project.apps.values()):
         # A renamed service looks like this. Its new app would start with empty volumes.
         reasons += [
             f"{name} is no longer in the file, and no new service gets its volumes" for name in project.abandoned
         ]
-    if len(reasons) > APPROVAL_REASONS_MAX:
-        message = f"the plan has {len(reasons)} parts that need an approval, and the limit is {APPROVAL_REASONS_MAX}"
-        raise Invalid(message, hint="deploy this commit with `flynn compose up`")
     return list(map(bounded_reason, reasons))
 
 
@@ -84,13 +98,13 @@ def _network_names(networks: Mapping[str, ProcessNetworks], type: str) -> set[st
     return set(networks[type].names) if type in networks else {TEAM_NETWORK}
 
 
-def _app_reasons(plan: ConfigPlan) -> Iterator[str]:
+def _app_reasons(plan: ConfigPlan, *, with_http_routes: bool) -> Iterator[str]:
     # A new app has a default route until its first deploy removes it. Keeping that route makes the service public.
     is_deployed = bool(plan.snapshot.configured_types)
     old_routes = {route_label(route): route for route in plan.current.routes} if is_deployed else {}
     new_routes = {route_label(route): route for route in plan.target.routes}
     for label, route in new_routes.items():
-        if route != old_routes.get(label):
+        if route != old_routes.get(label) and (with_http_routes or route.kind != "http"):
             yield f"becomes public at {_describe_route(plan, route)}"
     for label in old_routes.keys() - new_routes.keys():  # A route for a shorter path may then serve a protected one.
         yield f"loses the route {_address(plan, old_routes[label])}"

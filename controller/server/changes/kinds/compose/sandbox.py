@@ -19,6 +19,7 @@ import msgspec
 from controller import tables
 from controller.compose.types import (
     CheckoutOrder,
+    CheckoutPreview,
     CheckoutResult,
     ComposeReply,
     ProjectTranslation,
@@ -86,6 +87,13 @@ class ComposeSandbox:
     async def read_checkout(self, caller: str, order: CheckoutOrder, archive: AsyncIterator[bytes]) -> CheckoutResult:
         """Run Compose on the project in a tar archive."""
         return await self.call(caller, order, ComposeReply[CheckoutResult], CHECKOUT_JOB_COMMAND, archive=archive)
+
+    async def preview_checkout(
+        self, caller: str, order: CheckoutOrder, archive: AsyncIterator[bytes]
+    ) -> CheckoutPreview:
+        """Run Compose on the project in a tar archive, if it has one, even if required variables have no value."""
+        order = msgspec.structs.replace(order, is_preview=True)
+        return await self.call(caller, order, ComposeReply[CheckoutPreview], CHECKOUT_JOB_COMMAND, archive=archive)
 
     async def translate(self, caller: str, order: TranslateOrder) -> ProjectTranslation:
         """Translate a project to app configurations."""
