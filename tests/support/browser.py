@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -85,3 +86,21 @@ async def take_screenshots(page: Page, prefix: Path | str) -> None:
         for theme in ("dark", "light"):
             await page.emulate_media(color_scheme=theme)
             await page.screenshot(path=f"{prefix}-{width}-{theme}.png", full_page=True, caret="initial")
+
+
+async def check_page(page: Page, name: str) -> None:
+    """Assert that a page is accessible.
+
+    With the variable SCREENSHOTS, do so on a phone and on a desktop in both themes, and save a picture of each as
+    `SCREENSHOTS/NAME-WIDTH-THEME.png`.
+    """
+    directory = os.environ.get("SCREENSHOTS")
+    if not directory:
+        await assert_accessible(page)
+        return
+    for width, height in VIEWPORTS:
+        await page.set_viewport_size({"width": width, "height": height})
+        for theme in ("dark", "light"):
+            await page.emulate_media(color_scheme=theme)
+            await page.screenshot(path=Path(directory, f"{name}-{width}-{theme}.png"), full_page=True, caret="initial")
+            await assert_accessible(page)
