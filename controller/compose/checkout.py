@@ -118,7 +118,7 @@ def read_checkout(order: CheckoutOrder, directory: Path) -> CheckoutResult:
         project=project,
         contexts=tuple(map(files.context, contexts)),
         warnings=resolution.warnings,
-        unset_variables=resolution.unset_variables,
+        unset_variables=resolution.unset_variables or (),
     )
 
 

@@ -87,7 +87,7 @@ def _resolve(inputs: ComposeInputs, placeholders: dict[str, str]) -> ComposeReso
         mounts=tuple(sorted(set(map(posixpath.normpath, _mounted_paths(project))))),
         builds=tuple(sorted(local_builds)),
         warnings=warnings,
-        unset_variables=_unset_variables(project, warnings, placeholders) if inputs.is_preview else (),
+        unset_variables=_unset_variables(project, warnings, placeholders) if inputs.is_preview else msgspec.UNSET,
     )
 
 

@@ -144,7 +144,7 @@ class ComposeResolution(Struct, frozen=True, kw_only=True):
     mounts: tuple[str, ...] = ()
     builds: tuple[tuple[str, str], ...] = ()
     warnings: tuple[str, ...] = ()
-    unset_variables: tuple[UnsetVariable, ...] = ()
+    unset_variables: tuple[UnsetVariable, ...] | UnsetType = UNSET
 
 
 class ComposeContext(Struct, frozen=True, kw_only=True):
@@ -223,8 +223,8 @@ class ComposePlan(Struct, frozen=True, kw_only=True):
     denial: ErrorBody | None = None
     steps: tuple[str, ...] | UnsetType = UNSET
     proposal: tuple[str, ...] | UnsetType = UNSET
-    services: tuple[ServiceAddresses, ...] = ()
-    cautions: tuple[str, ...] = ()
+    services: tuple[ServiceAddresses, ...] | UnsetType = UNSET
+    cautions: tuple[str, ...] | UnsetType = UNSET
 
     def step_lines(self) -> list[str]:
         """Return the steps as a numbered list with a heading, or nothing if there are none."""

@@ -57,7 +57,7 @@ class ForgeConnection(ForgeInfo, frozen=True, kw_only=True):
         check_git_branch(GitBranch(url=self.repository_url("owner/name"), token=self.token))
 
 
-class ForgeRepository(Struct, frozen=True, kw_only=True):
+class RepositoryInfo(Struct, frozen=True, kw_only=True):
     """A repository that a token can read. `name` has the form `OWNER/NAME`."""
 
     name: str

@@ -1,4 +1,4 @@
-"""Turn a commit of a project's repository into the same change that `flynn compose up` submits, or plan that."""
+"""Turn a commit of a project's repository into the same change that `flynn compose up` submits."""
 
 from __future__ import annotations
 
@@ -15,32 +15,21 @@ from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
 from controller.model.builds import StoredUpload
 from controller.model.changes import Submitter
 from controller.model.ci import Delivery
-from controller.model.compose import UP_KIND, ComposeContext, ComposePlan, ComposeRequest
+from controller.model.compose import UP_KIND, ComposeContext, ComposeRequest
 from controller.model.masking import SecretMask
-from controller.model.projects import (
-    Approval,
-    CheckoutOptions,
-    CommitDeploy,
-    ProjectEdit,
-    ProjectSettings,
-    is_source_app,
-)
-from controller.model.sources import FirstDeploy, FirstDeployPlan
+from controller.model.projects import CheckoutOptions, CommitDeploy, ProjectEdit, ProjectSettings, is_source_app
 from controller.server import uploads
 from controller.server.api.public_origin import public_origin
-from controller.server.api.routing import ApiBackend, ApiRequest
+from controller.server.api.routing import ApiBackend
 from controller.server.auth.authenticator import commit_principal, submitter_of
 from controller.server.changes.engine import records
-from controller.server.changes.kinds.compose import approval as approvals
 from controller.server.changes.kinds.compose.down import project_queue
-from controller.server.changes.kinds.compose.planner import ProjectPlanner
 from controller.server.changes.kinds.compose.sandbox import commits_caller
 from controller.server.changes.kinds.compose.settings import with_stored_options
-from controller.server.changes.kinds.compose.up import check_project, describe_project
 from controller.state.projects import project_members, read_settings
 from controller.state.store import new_id
 from controller.state.webhooks.attempts import AttemptLog
-from discovery.wire.errors import Conflict, Invalid, ServiceError
+from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.limits import check_maxima
 
 
@@ -90,68 +79,6 @@ async def submit_commit(
     await records.store_change(store.raw, change_id, new, kind=UP_KIND, submitter=submitter, queues=queues)
 
 
-async def plan_new_project(request: ApiRequest[FirstDeploy], commit: str, archive_digest: str) -> FirstDeployPlan:
-    """Plan a commit as `submit_commit` will deploy it, once the request's app is the source app of a new project."""
-    backend = request.backend
-    app = request.app
-    new = request.body
-    settings = ProjectSettings(checkout=new.source.checkout, variables=new.variables)
-    order = await _checkout_order(backend, app.name, app.name, settings)
-    async with aclosing(backend.builds.read_stored(archive_digest)) as archive:
-        checkout = (await backend.compose.preview_checkout(request.principal.name, order, archive)).checkout
-    if checkout is None:
-        return FirstDeployPlan(commit=commit)
-    body = ComposeRequest(
-        project=replace(checkout.project, name=app.name),
-        contexts=tuple(ComposeContext(directory=item.directory, digest=item.info.digest) for item in checkout.contexts),
-        team=app.team_id or "",
-        published=new.published or UNSET,
-    )
-    check_maxima(body)
-    plan, approval = await _plan_with_approval(request, body)
-    return FirstDeployPlan(
-        commit=commit,
-        project=replace(plan, notes=(*checkout.warnings, *plan.notes)),
-        unset_variables=checkout.unset_variables,
-        approval=None if any(item.is_required for item in checkout.unset_variables) else approval,
-    )
-
-
-async def _plan_with_approval(
-    request: ApiRequest[FirstDeploy], body: ComposeRequest
-) -> tuple[ComposePlan, Approval | None]:
-    """Return a plan, and the approval with which its change will not wait. The caller must be able to apply it."""
-    backend = request.backend
-    api = request.as_caller()
-    planner = ProjectPlanner(api, backend.compose, request.principal.name, body, backend.digest_key)
-    project = await planner.plan()
-    grants = approvals.needed_grants(project)
-    if grants:  # The change will offer these grants, and its plan then has other lines.
-        body = replace(body, grants=grants)
-        planner = ProjectPlanner(api, backend.compose, request.principal.name, body, backend.digest_key)
-        project = await planner.plan()
-    plan = await describe_project(api, project, body)
-    if plan.refusals:
-        return plan, None
-    try:
-        await check_project(api, project, body)
-    except ServiceError as error:  # The user may avoid it with another domain, and needs the plan's services for that.
-        if error.retry:
-            raise
-        return replace(plan, denial=error.to_body()), None
-
-    # The request names every service that is to be public, so a proposed URL is declined.
-    # The change compares the digest of the plan with that URL all the same.
-    proposal = project.translation.proposal
-    proposed_project = await planner.plan(proposal) if proposal else project
-    return plan, Approval(
-        reasons=tuple(approvals.approval_reasons(project)),
-        plan_digest=approvals.plan_digest(proposed_project),
-        grants=grants,
-        is_proposal_declined=True,
-    )
-
-
 async def _settings_for(backend: ApiBackend, target: App, members: list[App]) -> ProjectSettings:
     """Return the settings to deploy with. A review copy gets the options of its original, but none of its secrets."""
     store = backend.store
@@ -176,10 +103,10 @@ async def _settings_for(backend: ApiBackend, target: App, members: list[App]) ->
     return settings
 
 
-async def _checkout_order(backend: ApiBackend, app_name: str, name: str, settings: ProjectSettings) -> CheckoutOrder:
-    _, scheme, domain = await public_origin(backend, app_name, "")
-    return CheckoutOrder(
-        name=name,
+async def _read_checkout(backend: ApiBackend, target: App, settings: ProjectSettings, digest: str) -> CheckoutResult:
+    _, scheme, domain = await public_origin(backend, target.name, "")
+    order = CheckoutOrder(
+        name=target.name if target.fork else target.meta[COMPOSE_PROJECT_META_KEY],
         options=settings.checkout or CheckoutOptions(),
         variables=settings.variables,
         shell_variables=settings.shell_variables,
@@ -187,11 +114,6 @@ async def _checkout_order(backend: ApiBackend, app_name: str, name: str, setting
         scheme=scheme,
         domain=domain,
     )
-
-
-async def _read_checkout(backend: ApiBackend, target: App, settings: ProjectSettings, digest: str) -> CheckoutResult:
-    name = target.name if target.fork else target.meta[COMPOSE_PROJECT_META_KEY]
-    order = await _checkout_order(backend, target.name, name, settings)
     try:
         async with aclosing(backend.builds.read_stored(digest)) as archive:
             return await backend.compose.read_checkout(commits_caller(target.team_id or ""), order, archive)

@@ -127,7 +127,7 @@ class PlanForm:
         summary: Sequence[str] = (),
     ) -> Response:
         """Respond with the fragment that has the fields and the plan. A single app has no `plan`."""
-        services = plan.services if plan else ()
+        services = (plan and plan.services) or ()
         without_domains = {item.target: item for item in self.domains}
         shown = _ShownPlan(
             subject=self._subject,
@@ -167,5 +167,5 @@ def _address_fact(item: ServiceAddresses, address: str) -> str:
 
 
 def _facts(plan: ComposePlan, details: Iterable[str]) -> set[str]:
-    addresses = {_address_fact(item, address) for item in plan.services for address in item.addresses}
-    return addresses | {_digest(text) for text in (*plan.cautions, *details)}
+    addresses = {_address_fact(item, address) for item in plan.services or () for address in item.addresses}
+    return addresses | {_digest(text) for text in (*(plan.cautions or ()), *details)}

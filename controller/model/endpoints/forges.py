@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from controller.model.endpoints.base import JsonEndpoint, UrlPath
-from controller.model.forges import ForgeConnection, ForgeInfo, ForgeRepository
+from controller.model.forges import ForgeConnection, ForgeInfo, RepositoryInfo
 from controller.model.permissions import Permission
 
 _PERMISSION = Permission.WEBHOOK_WRITE
@@ -22,7 +22,7 @@ LIST_TEAM_REPOSITORIES = JsonEndpoint(
     "GET",
     UrlPath[str, str]("/teams/{team}/forges/{forge}/repositories"),
     _PERMISSION,
-    response=list[ForgeRepository],
+    response=list[RepositoryInfo],
     query=_SEARCH_QUERY,
 )
 LIST_TEAM_BRANCHES = JsonEndpoint(
@@ -42,7 +42,7 @@ LIST_CLUSTER_REPOSITORIES = JsonEndpoint(
     "GET",
     UrlPath[str]("/cluster/forges/{forge}/repositories"),
     _PERMISSION,
-    response=list[ForgeRepository],
+    response=list[RepositoryInfo],
     query=_SEARCH_QUERY,
 )
 LIST_CLUSTER_BRANCHES = JsonEndpoint(

@@ -19,7 +19,7 @@ import msgspec
 from controller.model.builds import GitBranch, is_branch
 from controller.model.ci import ForgeKind
 from controller.model.errors import ForgeError
-from controller.model.forges import LISTED_REPOSITORIES_MAX, ForgeConnection, ForgeRepository, is_repository_name
+from controller.model.forges import LISTED_REPOSITORIES_MAX, ForgeConnection, RepositoryInfo, is_repository_name
 
 T = TypeVar("T")
 P = TypeVar("P")
@@ -137,18 +137,18 @@ def _github_api_root(url: str) -> str:
     return "https://api.github.com" if parts.hostname == "github.com" else f"{parts.scheme}://{parts.netloc}/api/v3"
 
 
-async def find_repositories(send: ForgeSender, connection: ForgeConnection, search: str) -> list[ForgeRepository]:
+async def find_repositories(send: ForgeSender, connection: ForgeConnection, search: str) -> list[RepositoryInfo]:
     """Return the repositories whose names contain `search`, the most recently changed first. Raises `ForgeError`.
 
     GitHub cannot search among the repositories of a token, so only those on the first pages are found there.
     """
-    found: dict[str, ForgeRepository] = {}
+    found: dict[str, RepositoryInfo] = {}
     for number in range(1, REPOSITORY_PAGES_MAX + 1):
         page = await _repository_page(send, connection, search, number)
         for item in page:
             name = item.path_with_namespace or item.full_name
             if is_repository_name(name) and search.lower() in name.lower():
-                found[name] = ForgeRepository(name=name, default_branch=item.default_branch or "main")
+                found[name] = RepositoryInfo(name=name, default_branch=item.default_branch or "main")
         is_last = not page or (len(page) < PAGE_SIZE and connection.kind != "gitea")  # Gitea can shorten every page.
         if is_last or len(found) >= LISTED_REPOSITORIES_MAX:
             break

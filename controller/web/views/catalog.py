@@ -107,7 +107,8 @@ async def _plan_or_deploy(request: PageRequest, wanted: TemplateRequest) -> Resp
         return await deploy_project(request, body, plan, AppDraft(name=wanted.project, team=body.team))
     plan = replace(
         plan,
-        services=tuple(item for item in plan.services if item.addresses),  # Only the template can publish a service.
+        # Only the template can publish a service.
+        services=tuple(item for item in plan.services or () if item.addresses),
         notes=(*resolution.notes, *(() if body.pulls else resolution.image_notices), *plan.notes),
     )
     missing = [UnsetVariable(name=name, is_required=True) for name in resolution.missing]

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from controller.client.asynchronous import ControllerClient
 from controller.model.ci import ForgeKind
 from controller.model.endpoints import forges
-from controller.model.forges import FORGE_TIMEOUT_S, ForgeConnection, ForgeInfo, ForgeRepository
+from controller.model.forges import FORGE_TIMEOUT_S, ForgeConnection, ForgeInfo, RepositoryInfo
 from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import Invalid
@@ -39,7 +39,7 @@ class TeamForges:
         call = forges.REMOVE_TEAM_FORGE(self.team, host) if self.team else forges.REMOVE_CLUSTER_FORGE(host)
         await self.api.send(call)
 
-    async def repositories(self, host: str, search: str) -> list[ForgeRepository]:
+    async def repositories(self, host: str, search: str) -> list[RepositoryInfo]:
         query = {"search": search}
         if self.team:
             call = forges.LIST_TEAM_REPOSITORIES(self.team, host, query=query)

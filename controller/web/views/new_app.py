@@ -272,12 +272,13 @@ async def _create_from_pasted_file(request: PageRequest, name: str) -> Response:
     edit = ProjectEdit(scope="shell", values=form.variables)
     body = ComposeRequest(project=resolution.project, team=team, published=form.published() or UNSET, edit=edit)
     plan, details = await plan_project(request, body)
-    is_complete = not any(variable.is_required for variable in resolution.unset_variables)
+    unset = resolution.unset_variables or ()
+    is_complete = not any(variable.is_required for variable in unset)
     if is_complete and form.is_confirmed(plan, details):
         variables = "".join(f"{key}={quote_value(value)}\n" for key, value in form.variables.items())
         draft = AppDraft(name=name, team=team, compose_file=text, variables=variables)
         return await deploy_project(request, body, plan, draft)
-    return form.render(replace(plan, notes=resolution.warnings + plan.notes), details, resolution.unset_variables)
+    return form.render(replace(plan, notes=resolution.warnings + plan.notes), details, unset)
 
 
 async def plan_project(request: PageRequest, body: ComposeRequest) -> tuple[ComposePlan, tuple[str, ...]]:
@@ -286,8 +287,8 @@ async def plan_project(request: PageRequest, body: ComposeRequest) -> tuple[Comp
     name = body.project.name
     if not project_apps(await request.api.send(LIST_APPS()), name):
         return plan, ()
-    plan = replace(plan, cautions=(f"the project {name} exists, and this plan changes its apps", *plan.cautions))
-    return plan, (*plan.lines, *plan.keys)
+    cautions = (f"the project {name} exists, and this plan changes its apps", *(plan.cautions or ()))
+    return replace(plan, cautions=cautions), (*plan.lines, *plan.keys)
 
 
 async def deploy_project(request: PageRequest, body: ComposeRequest, plan: ComposePlan, draft: AppDraft) -> Response:

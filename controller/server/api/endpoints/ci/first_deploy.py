@@ -41,7 +41,7 @@ endpoints = EndpointGroup()
 @endpoints.add(PLAN_FIRST_DEPLOY)
 async def plan_first_deploy(request: ApiRequest[FirstDeploy]) -> FirstDeployPlan:
     """Fetch the branch of a new app, and plan the compose project in it, if there is one. Nothing is stored."""
-    from controller.server.commits import plan_new_project  # Most clusters never load it.
+    from controller.server.api.endpoints.ci.first_plan import plan_new_project  # Most clusters never load it.
 
     source = await _checked_source(request)
     if source.git is None:

@@ -19,7 +19,7 @@ from controller.model.endpoints.forges import (
     SET_TEAM_FORGE,
 )
 from controller.model.errors import ForgeError
-from controller.model.forges import ForgeConnection, ForgeInfo, ForgeRepository
+from controller.model.forges import ForgeConnection, ForgeInfo, RepositoryInfo
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.shared_variables import record_name
 from controller.state.webhooks.connections import put_connection, read_connections, remove_connection
@@ -66,7 +66,7 @@ async def remove_forge(request: ApiRequest[None]) -> None:
 
 @endpoints.add(LIST_CLUSTER_REPOSITORIES)
 @endpoints.add(LIST_TEAM_REPOSITORIES)
-async def list_repositories(request: ApiRequest[None]) -> list[ForgeRepository]:
+async def list_repositories(request: ApiRequest[None]) -> list[RepositoryInfo]:
     """List the most recently changed repositories that a forge's token can read."""
     search = request.http.query.get("search", "")[:_SEARCH_CHARS_MAX]
     return await _find_repositories(request, await _connection(request), search)
@@ -104,7 +104,7 @@ async def _connection(request: ApiRequest[Any]) -> ForgeConnection:
 
 async def _find_repositories(
     request: ApiRequest[Any], connection: ForgeConnection, search: str
-) -> list[ForgeRepository]:
+) -> list[RepositoryInfo]:
     from controller.state.webhooks.forge_client import find_repositories  # A cluster without forges does not load it.
 
     try:

@@ -89,9 +89,10 @@ class ProjectPlan:
         """Describe the plan for a client."""
         remarks = self.translation.remarks
         notes, leftovers = remark_lines(remarks.notes), remark_lines(remarks.leftovers)
+        services = self.translation.services or UNSET
         if remarks.refusals:
             refusals = remark_lines(remarks.refusals)
-            return ComposePlan(notes=notes, leftovers=leftovers, refusals=refusals, services=self.translation.services)
+            return ComposePlan(notes=notes, leftovers=leftovers, refusals=refusals, services=services)
         keys = [plan_key(main, change.key) for main, plan in self.apps.items() for change in plan.changes]
         keys += [plan_key(step.service, "run") for step in self.tasks()]
         sources = [code.source for code in self.code_to_build()]
@@ -102,7 +103,7 @@ class ProjectPlan:
             uploads=tuple(sorted({source.directory for source in sources if source})),
             keys=tuple(keys),
             proposal=self.translation.proposal or UNSET,
-            services=self.translation.services,
+            services=services,
         )
 
 

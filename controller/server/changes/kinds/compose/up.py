@@ -113,7 +113,9 @@ async def describe_project(api: CallerApi, plan: ProjectPlan, request: ComposeRe
     if not summary.lines:
         return summary
     deploy_plan = await stages.deploy_plan(api.store, plan, request, stages.planned_apps(plan, request))
-    return replace(summary, steps=tuple(plan_lines(all_steps(deploy_plan))), cautions=approval.cautions(plan))
+    return replace(
+        summary, steps=tuple(plan_lines(all_steps(deploy_plan))), cautions=approval.cautions(plan) or msgspec.UNSET
+    )
 
 
 async def run_up(sandbox: ComposeSandbox, run: ChangeRun, digest_key: str) -> None:
