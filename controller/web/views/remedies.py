@@ -27,7 +27,7 @@ async def run_remedy(endpoint: AnyJsonEndpoint, request: PageRequest) -> Respons
     """Send the remedy's request, whose JSON document is the form's field `body`. Then show its change, if it is one."""
     segments = tuple(request.http.path[name] for name in endpoint.path.placeholders)
     query = {name: value for name, value in request.http.query.items() if name in endpoint.query}
-    result = await request.api.send(JsonCall(endpoint, segments, query, _decode_body(endpoint, request)))
+    result: object = await request.api.send(JsonCall(endpoint, segments, query, _decode_body(endpoint, request)))
     if isinstance(result, Change) and request.target_app:
         return follow_change(request, result)
     if isinstance(result, DeployAttempt):

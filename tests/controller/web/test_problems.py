@@ -21,14 +21,20 @@ from controller.model.deployments import NewDeployment
 from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.changes import PATCH_CONFIG
 from controller.model.endpoints.cron import ADD_SCHEDULE, RUN_SCHEDULE
+from controller.model.endpoints.grants import EDIT_GRANTS
 from controller.model.formations import Scale
+from controller.model.grants import GrantEdit
 from controller.model.problem_kinds import PROBLEM_KINDS
 from controller.model.releases import ProcessType
 from controller.model.remedies import remedy_with_call, restart_remedy, without_remedies
-from controller.model.resources import ApplianceStatus, BackupHistory, DatabaseStatus, Inventory
+from controller.model.resources import Appliance, ApplianceStatus, BackupHistory, DatabaseStatus, Inventory
 from controller.model.restore_points import KeptMigration
+from controller.server.cluster_status import problems_of_apps
+from controller.state import shared_variables
+from controller.state.alerts.problems import from_condition
 from controller.state.resources import reports
 from controller.state.resources.inventory import InventoryStore
+from controller.state.store import ControllerStore
 from controller.web.problems import PROBLEM_PAGES
 from discovery.client import Store
 from discovery.wire.errors import Remedy
@@ -205,6 +211,28 @@ async def test_restart_applies_a_pending_variable(app: App, web: PageClient, hos
     await async_wait_until("a job has it", lambda: any("DATABASE_URL" in job.spec.env for job in host.up_jobs()), 60)
 
 
+async def test_deployer_of_a_team_applies_its_outdated_shared_values(
+    app: App, web: PageClient, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    def has_value(value: str) -> bool:
+        return [job.spec.env.get("KEY") for job in host.up_jobs()] == [value]
+
+    team = await controller.backend.directory.add_team("red")
+    await controller.backend.directory.move_app(app, team)
+    record_name = shared_variables.record_name(team.id)
+    await tables.SHARED_VARIABLES.put(controller.store.raw, record_name, {"KEY": "old"})
+    await client.send(EDIT_GRANTS(app.id, body=GrantEdit(add=("KEY",))))
+    await client.send(PATCH_CONFIG(app.id, body=ConfigPatch(env=EnvEdit(values={"KEY": "${{shared.KEY}}"}))))
+    await async_wait_until("the job has the value", lambda: has_value("old"), 120)
+    await asyncio.sleep(30)
+    await tables.SHARED_VARIABLES.put(controller.store.raw, record_name, {"KEY": "new"})
+    grant = RoleGrant(role="deployer", can_read_secrets=True, team_id=team.id)
+    user = replace_fields(web, token=await sign_in(controller, "alice", grant))
+    form = (await buttons(user, f"/apps/{app.name}"))["Deploy all apps with outdated shared values"]
+    assert (await form.submit(user)).status == 303
+    await async_wait_until("the job has the new value", lambda: has_value("new"), 120)
+
+
 @pytest.mark.usefixtures("postgres_image")
 async def test_admin_of_an_app_backs_up_its_database_but_cannot_restart_a_shared_server(
     app: App, problems: ProblemPage, web: PageClient, controller: ControllerDaemon, raw_store: Store
@@ -233,6 +261,22 @@ async def test_admin_of_an_app_backs_up_its_database_but_cannot_restart_a_shared
     reply = await forms["Back it up now"].submit(admin)
     assert reply.status == 303, reply.text
     assert (await inventories.read()).appliances[appliance.name].backup_request != appliance.backup_request
+
+
+async def test_tenant_of_a_shared_server_gets_no_remedy_that_names_another_database(
+    app: App, store: ControllerStore
+) -> None:
+    def add_database(inventory: Inventory) -> Appliance:
+        appliance = add_appliance(inventory, is_shared=True)
+        add_resource(inventory, appliance, attachments={app.id: "DATABASE_URL"})
+        return appliance
+
+    appliance = await InventoryStore(store.raw).update(add_database)
+    resources = [reports.NamedResource("other-db", ("other",)), reports.NamedResource("db", (app.name,))]
+    (outage,) = map(from_condition, reports.appliance_problems(appliance, [], ApplianceStatus(), resources))
+    assert "other-db" in repr(outage.remedies)
+    (problem,) = await problems_of_apps(store, [outage], [app])
+    assert "other-db" not in repr(problem)
 
 
 async def test_job_cannot_offer_a_button_and_losing_data_needs_the_name_of_the_app(

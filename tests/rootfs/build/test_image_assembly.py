@@ -25,7 +25,7 @@ from rootfs.errors import ImageBuildFailed, OutOfSpace, StoreBusy
 from rootfs.layers.stream import decompress
 from rootfs.oci.store import ImageStore
 from rootfs.prebuilt import PrebuiltManifest
-from rootfs.types import DEBIAN_SUITE, StoredImage
+from rootfs.types import DEBIAN_SUITE, StoredImage, StoredLayer
 from tests.support.build_tools import FakeBuildTools
 
 pytestmark = pytest.mark.needs_root
@@ -223,6 +223,20 @@ def test_extra_layers_are_rebuilt_only_when_their_inputs_change(
     tools.add("mmdebstrap", f"{bootstrap}; echo new >top", is_recorded=False)
     build("base", ignore_cache=True)
     assert rebuild(2) == ["compile"] * 3 + ["pip"]
+
+
+def test_edited_guide_changes_only_its_own_layer(build: BuildImages, tmp_path: Path) -> None:
+    def layers_with(text: str) -> tuple[StoredLayer, ...]:
+        (tmp_path / "docs/a.md").write_text(text)
+        return build("system")["system"].layers
+
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "recipes/system.toml").write_text('description = ""\nextends = "base"\nlayers = ["guides"]')
+    old_base, old_guides = layers_with("old")
+    new_base, new_guides = layers_with("new")
+    assert (new_base == old_base, new_guides == old_guides) == (True, False)
+    content = decompress(BytesIO(ImageStore(tmp_path / "store").read_blob(new_guides.digest))).read()
+    assert b"opt/hostd/guides/a.md" in content
 
 
 def test_on_demand_image_gets_a_base_and_its_previous_version_is_preserved(
