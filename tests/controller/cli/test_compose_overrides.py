@@ -172,6 +172,14 @@ async def test_routes_that_were_removed_or_added_by_hand_stay_so(
     assert [route.kind for route in await client.send(LIST_ROUTES("shop-api"))] == ["udp"]
 
 
+async def test_custom_domain_and_sleep_are_kept(flynn: AsyncFlynnRunner) -> None:
+    await deploy(flynn, expose=["81"])
+    await flynn("route", "add", "http", "shop.example.dev")
+    await flynn("sleep", "enable", "--after", "2h")
+    plan = await flynn("compose", "up", "--dry-run")  # A deploy would request the domain, but there is no router.
+    assert plan.out.startswith("No changes")
+
+
 async def test_failed_or_rolled_back_variable_leaves_no_override(
     flynn: AsyncFlynnRunner, client: FullControllerClient, host: ComposeHost
 ) -> None:
