@@ -40,7 +40,7 @@ DUMP = bytes(range(256)) * 1000
 
 
 @dataclass
-class ClientJob:
+class SimulatedClient:
     """What the last client job has received, and what it answers once its input has ended and `may_exit` is set."""
 
     id: str = ""
@@ -53,8 +53,8 @@ class ClientJob:
 
 
 @pytest.fixture(autouse=True)
-def job(monkeypatch: pytest.MonkeyPatch) -> ClientJob:
-    job = ClientJob()
+def job(monkeypatch: pytest.MonkeyPatch) -> SimulatedClient:
+    job = SimulatedClient()
     job.may_exit.set()
 
     async def attach(host: FakeHost, request: RequestContext) -> Response:
@@ -106,7 +106,7 @@ async def open_upload(
 
 
 async def test_download_is_audited_and_complete_only_if_its_job_succeeds(
-    web: PageClient, job: ClientJob, controller: ControllerDaemon
+    web: PageClient, job: SimulatedClient, controller: ControllerDaemon
 ) -> None:
     job.output = DUMP
     reply = await web.post(f"{DATABASE}/dump")
@@ -125,7 +125,7 @@ async def test_download_is_audited_and_complete_only_if_its_job_succeeds(
 
 
 async def test_upload_needs_the_name_and_ends_its_input_only_when_complete(
-    web: PageClient, job: ClientJob, host: FakeHost
+    web: PageClient, job: SimulatedClient, host: FakeHost
 ) -> None:
     assert (await web.request("POST", f"{DATABASE}/upload?confirm=other", b"dump")).status == 400
     assert not job.id
@@ -143,7 +143,9 @@ async def test_upload_needs_the_name_and_ends_its_input_only_when_complete(
         assert b"a message of the job" in await reader.readuntil(b"was not changed")
 
 
-async def test_load_that_has_begun_continues_without_the_page(web: PageClient, job: ClientJob, host: FakeHost) -> None:
+async def test_load_that_has_begun_continues_without_the_page(
+    web: PageClient, job: SimulatedClient, host: FakeHost
+) -> None:
     job.may_exit.clear()
     async with open_upload(web, DUMP, len(DUMP)) as reader:
         await reader.readuntil(b"Loading the dump")
@@ -153,7 +155,7 @@ async def test_load_that_has_begun_continues_without_the_page(web: PageClient, j
 
 
 async def test_valkey_is_not_loaded_without_a_new_backup(
-    web: PageClient, job: ClientJob, shop: Shop, controller: ControllerDaemon
+    web: PageClient, job: SimulatedClient, shop: Shop, controller: ControllerDaemon
 ) -> None:
     await shop.servers.inventory.set_image("valkey", shop.servers.image)
     await shop.client.send(ADD_RESOURCE("shop", body=NewResource(provider="redis")))
@@ -168,7 +170,7 @@ async def test_valkey_is_not_loaded_without_a_new_backup(
 
 
 @pytest.mark.slow
-async def test_dumps_in_a_browser(web: PageClient, job: ClientJob, tmp_path: Path) -> None:
+async def test_dumps_in_a_browser(web: PageClient, job: SimulatedClient, tmp_path: Path) -> None:
     with real_time():
         async with browser_page(web.origin, web.address, web.token) as page:
             await page.goto("/apps/shop/databases")
