@@ -56,6 +56,7 @@ from hostd.types.images import LayerRef
 from hostd.types.jobs import JobEvent
 from hostd.types.platform import API_VERSION
 from rootfs.build import npm
+from rootfs.build.guides import guides_dir
 from router.routes import Routes
 from router.settings import update_settings
 from router.types import Route
@@ -228,6 +229,7 @@ async def running_cluster(app_count: int, assets_dir: Path) -> AsyncIterator[Pag
             "CONTROLLER_URL": f"http://127.0.0.1:{controller_port}",
             "TLS_DIR": str(directory),
             "ASSETS_DIR": str(assets_dir),
+            "GUIDES_DIR": str(guides_dir()),
         }
         stack.enter_context(running("controller.daemon", env=common_env | controller_env))
         stack.enter_context(running("controller.web.daemon", env=common_env | dashboard_env))

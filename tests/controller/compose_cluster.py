@@ -188,7 +188,8 @@ class FakeBuilds:
         return Response(self._archives[request.path["digest"]])
 
     async def _fetch(self, request: server.RequestContext) -> Response:
-        assert self.repository
+        if self.repository is None:
+            raise Invalid(f"cannot fetch {request.body.git.url}")
         commit = self.repository.git("rev-parse", request.body.commit or request.body.git.branch)
         info = CommitInfo.from_log(self.repository.git("log", "-1", f"--format={COMMIT_INFO_FORMAT}", commit))
         is_new = commit != request.body.skip_commit

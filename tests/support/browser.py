@@ -63,29 +63,19 @@ async def browser_page(origin: str, address: str, token: str = "", *, program: P
 
 
 async def assert_accessible(page: Page) -> None:
-    """Fail if axe reports a serious violation, or if the page scrolls sideways."""
+    """Fail if axe reports a violation, or if the page scrolls sideways."""
     if not await page.evaluate("'axe' in window"):
         await page.evaluate((tools_dir() / "axe-core/axe.min.js").read_text())
     violations = await page.evaluate(
         "axe.run({resultTypes: ['violations'], preload: false}).then(result => result.violations)"
     )
-    serious = [
+    faults = [
         (violation["id"], node["html"], node["failureSummary"])
         for violation in violations
-        if violation["impact"] in ("serious", "critical")
         for node in violation["nodes"][:3]
     ]
-    assert not serious, serious
+    assert not faults, faults
     assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "the page scrolls sideways"
-
-
-async def take_screenshots(page: Page, prefix: Path | str) -> None:
-    """Write `PREFIX-WIDTH-THEME.png` for a phone and a desktop in both themes."""
-    for width, height in VIEWPORTS:
-        await page.set_viewport_size({"width": width, "height": height})
-        for theme in ("dark", "light"):
-            await page.emulate_media(color_scheme=theme)
-            await page.screenshot(path=f"{prefix}-{width}-{theme}.png", full_page=True, caret="initial")
 
 
 async def check_page(page: Page, name: str) -> None:

@@ -64,8 +64,13 @@ PARSED_ONLY = {
     "roll_back_data app_ids (many items)": "has no restore point",
     "sign_in_with_oidc code": "a request to https://",
     "add_extensions names (many items)": "cannot be added",
+    "plan_first_deploy": "fetch",
+    "set_forge token": "cannot list the repositories",
 }
-"""The inputs that are refused after their large field was used, each with a part of the expected error."""
+"""The inputs that are refused after their large field was used, each with a part of the expected error.
+
+The name of a handler stands for all of its inputs.
+"""
 _RAW_BODIES = {
     "upload_build": bytes(BODY_MAX_BYTES),
     "store_upload": bytes(BODY_MAX_BYTES),
@@ -324,6 +329,8 @@ class InputSweep:
             known = "" if name == "app" and _ON_NEW_APP.fullmatch(name_of(endpoint)) else self._names.get(name)
             if name == "app" and _ON_PROJECT.fullmatch(name_of(endpoint)):
                 known = self._names["service"]
+            if name == "app" and name_of(endpoint).endswith("_first_deploy"):
+                known = self._names["undeployed_app"]
             return f"{collection}/{known or created.get(name) or created.get('id') or created.get('name', 'unknown')}"
 
         path = re.sub(r"([\w-]+)/\{(\w+)\}", segment, endpoint.path)
@@ -387,6 +394,9 @@ class InputSweep:
                 async with asyncio.timeout(TIMEOUT_S):
                     while (await self._call("GET /resources/{resource}"))["state"] != "ready":
                         await asyncio.sleep(WATCH_S)
+            case "plan_first_deploy" | "start_first_deploy":
+                app = await self._call("POST /apps", name=f"undeployed{next(self._numbers)}", team=names["team"])
+                names["undeployed_app"] = app["name"]
             case "stop_project":
                 meta = {COMPOSE_PROJECT_META_KEY: names["project"]}
                 app = await self._call("POST /apps", name=f"member{next(self._numbers)}", meta=meta)
@@ -438,7 +448,7 @@ class InputSweep:
     async def run(self, push_key: str, sizes_bytes: Sequence[int] = SIZES_BYTES) -> None:
         """Write first, so that the reads find large records, and delete last. `push_key` is git-receive's."""
         self._tokens = dict.fromkeys(
-            ("deploy_code", "report_git_access", "add_pushed_attempt", "report_attempt"), push_key
+            ("deploy_code", "unpack_layers", "report_git_access", "add_pushed_attempt", "report_attempt"), push_key
         )
         by_name = {name_of(endpoint): endpoint for endpoint in ENDPOINTS}
         others = [endpoint for endpoint in ENDPOINTS if name_of(endpoint) not in _FIRST + _LAST]
@@ -465,8 +475,13 @@ class InputSweep:
 
     def missed_inputs(self) -> dict[str, str]:
         """Return the error of each large field that was never accepted, unless `PARSED_ONLY` expects that error."""
-        errors = {name: error.message for name, error in self.refusals().items() if " " in name}
-        return {name: text for name, text in errors.items() if name not in PARSED_ONLY or PARSED_ONLY[name] not in text}
+        missed = {}
+        for name, error in self.refusals().items():
+            handler, _, field = name.partition(" ")
+            expected = PARSED_ONLY.get(name) or PARSED_ONLY.get(handler)
+            if field and not (expected and expected in error.message):
+                missed[name] = error.message
+        return missed
 
     def refusals(self) -> dict[str, ServiceError]:
         """Return the last error of each input that was refused in every size."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-from pathlib import Path
 
 import pytest
 from playwright.async_api import Page, expect
@@ -22,7 +20,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, new_release
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.api.access import client_of
-from tests.support.browser import assert_accessible, take_screenshots
+from tests.support.browser import check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.waiting import async_wait_until
 
@@ -96,6 +94,4 @@ async def test_page_follows_a_running_attempt(page: Page, controller: Controller
     lines = ("-----> Building shop...", "       " + "a long line " * 30, " !     the build failed")
     await report(controller, AttemptReport(lines=lines, result=ReportedResult(failure="the build failed")))
     await expect(page.locator("#output:not([data-stream])")).to_contain_text("Building shop")
-    await assert_accessible(page)
-    if directory := os.environ.get("SCREENSHOTS"):
-        await take_screenshots(page, Path(directory, "attempt"))
+    await check_page(page, "attempt")

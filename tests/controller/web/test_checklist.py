@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import html
-import os
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -31,7 +30,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.state.certificates.acme.support import PUBLIC
-from tests.support.browser import assert_accessible, take_screenshots
+from tests.support.browser import check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 from tests.support.virtual_time import real_time
@@ -97,11 +96,6 @@ async def test_checklist_needs_a_role_on_the_cluster(web: PageClient, controller
 async def test_overview_leads_to_a_remedy_and_to_the_guides(
     page: Page, client: FullControllerClient, host: FakeHost, raw_store: Store
 ) -> None:
-    async def check(name: str) -> None:
-        await assert_accessible(page)
-        if directory := os.environ.get("SCREENSHOTS"):
-            await take_screenshots(page, Path(directory, name))
-
     app = await running_app(client, host, 1)
     down = Condition("app-down", "Process web has only 0 of 1 jobs up.", "See `flynn ps --all`.", app=app.name)
     hint = f"Run `hostd router extend-ports`. See {guide_reference('limits', 'Ports for apps')}."
@@ -109,7 +103,7 @@ async def test_overview_leads_to_a_remedy_and_to_the_guides(
     await publish_problems(raw_store, "test", [down.offering(restart_remedy("restart web", app, "web")), limit])
     await page.goto("/")
     await expect(page.get_by_role("button", name="Copy hostd router extend-ports")).to_be_visible()
-    await check("overview")
+    await check_page(page, "overview")
 
     await page.get_by_role("button", name="Restart web", exact=True).click()
     await page.get_by_role("dialog").get_by_role("button", name="Restart web").click()
@@ -118,7 +112,7 @@ async def test_overview_leads_to_a_remedy_and_to_the_guides(
 
     await page.get_by_role("link", name='"Ports for apps" in the guide limits').click()
     await expect(page.get_by_role("heading", name="Ports for apps")).to_be_in_viewport()
-    await check("guide-limits")
+    await check_page(page, "guide-limits")
     await page.goto("/guides/dashboard")
     assert await page.evaluate("[...document.images].every(image => image.naturalWidth)")
-    await check("guide-dashboard")
+    await check_page(page, "guide-dashboard")

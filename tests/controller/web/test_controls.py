@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from dataclasses import replace
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -35,7 +33,7 @@ from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 from tests.controller.web.support import postgres_image as postgres_image
 from tests.controller.web.support import report_ready, wait_for_text
-from tests.support.browser import assert_accessible, browser_page, take_screenshots
+from tests.support.browser import browser_page, check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
@@ -85,12 +83,6 @@ def one_off_jobs(host: FakeHost) -> list[Job]:
     return [
         job for job in host.jobs.values() if job.spec.labels["app_name"] == "example" and not job.spec.labels["type"]
     ]
-
-
-async def check_page(page: Page, name: str) -> None:
-    await assert_accessible(page)
-    if directory := os.environ.get("SCREENSHOTS"):
-        await take_screenshots(page, Path(directory, name))
 
 
 async def test_only_the_changed_limit_becomes_an_override(web: PageClient, client: FullControllerClient) -> None:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,7 +18,7 @@ from tests.controller.compose_cluster import ComposeHost
 from tests.controller.compose_cluster import host as host
 from tests.controller.connected_project import WEB, WORKER, ConnectedProject
 from tests.controller.connected_project import project as project
-from tests.support.browser import assert_accessible, take_screenshots
+from tests.support.browser import check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 
@@ -153,28 +151,23 @@ async def test_role_on_one_service_shows_nothing_of_the_others(
 async def test_project_is_deployed_approved_and_configured_in_the_browser(
     page: Page, project: ConnectedProject
 ) -> None:
-    async def check(name: str) -> None:
-        await assert_accessible(page)
-        if directory := os.environ.get("SCREENSHOTS"):
-            await take_screenshots(page, Path(directory, name))
-
     project.commit(SERVICES)
     await page.goto(SHOP)
     await page.get_by_role("button", name="Deploy", exact=True).click()
     await expect(page.locator("#attempt")).to_contain_text("shop-web becomes public", timeout=30_000)
     await expect(page.locator("#output:not([data-stream])")).to_contain_text("Plan")
-    await check("approval")
+    await check_page(page, "approval")
     await page.get_by_role("button", name="Approve", exact=True).click()
     await expect(page.locator("#attempt .steps")).to_contain_text("(running)", timeout=30_000)
     await page.get_by_role("link", name="Continue").click(timeout=60_000)
     await expect(page.locator("#service-shop-web")).to_contain_text("Up")
-    await check("project")
+    await check_page(page, "project")
 
     await page.goto(f"{SHOP}/variables")
     await page.get_by_role("button", name="Add variable").click()
     await page.get_by_label("New name").fill("GREETING")
     await page.get_by_label("New value").fill("hi")
-    await check("project-variables")
+    await check_page(page, "project-variables")
     await page.get_by_role("button", name="Save and deploy").click()
     await expect(page.get_by_role("link", name="Continue")).to_be_visible(timeout=60_000)
 
@@ -182,10 +175,10 @@ async def test_project_is_deployed_approved_and_configured_in_the_browser(
     switch = page.get_by_role("switch", name="Rehearse first")
     await switch.click()
     await expect(switch).to_be_checked()
-    await check("deploys")
+    await check_page(page, "deploys")
     await page.goto("/")
-    await check("overview")
+    await check_page(page, "overview")
     await page.set_viewport_size({"width": 390, "height": 844})
     await page.goto("/apps/shop-web")
     await expect(page.get_by_role("link", name="Configuration")).to_be_in_viewport(ratio=1)
-    await check("service")
+    await check_page(page, "service")

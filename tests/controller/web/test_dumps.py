@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
@@ -28,7 +27,7 @@ from tests.controller.loops.databases.support import ManagedServers
 from tests.controller.loops.databases.support import servers as servers
 from tests.controller.server.changes.rollback_support import Shop
 from tests.controller.server.changes.rollback_support import shop as shop
-from tests.support.browser import assert_accessible, browser_page, take_screenshots
+from tests.support.browser import browser_page, check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 from tests.support.virtual_time import real_time
@@ -174,9 +173,7 @@ async def test_dumps_in_a_browser(web: PageClient, job: SimulatedClient, tmp_pat
     with real_time():
         async with browser_page(web.origin, web.address, web.token) as page:
             await page.goto("/apps/shop/databases")
-            await assert_accessible(page)
-            if directory := os.environ.get("SCREENSHOTS"):
-                await take_screenshots(page, Path(directory, "databases"))
+            await check_page(page, "databases")
             job.output = DUMP
             for job.exit_status in (1, 0):
                 async with page.expect_download() as started:
@@ -196,8 +193,6 @@ async def test_dumps_in_a_browser(web: PageClient, job: SimulatedClient, tmp_pat
             await page.get_by_role("button", name="Replace the data").click()
             await expect(page.locator("#upload-status")).to_contain_text("now has the data", timeout=20_000)
             assert job.input == DUMP
-            await assert_accessible(page)
-            if directory:
-                await take_screenshots(page, Path(directory, "upload"))
+            await check_page(page, "upload")
             await page.get_by_role("link", name="Return to the previous data").click()
             await expect(page.locator("#plan")).to_contain_text("shop-postgres returns to")

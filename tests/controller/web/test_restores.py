@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import html
-import os
 import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import expect
 
 from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant
@@ -24,7 +22,7 @@ from tests.controller.server.changes.rollback_support import Project
 from tests.controller.server.changes.rollback_support import project as project
 from tests.controller.server.changes.rollback_support import shop as shop
 from tests.controller.web.support import confirm, confirmation_fields
-from tests.support.browser import assert_accessible, browser_page, take_screenshots
+from tests.support.browser import browser_page, check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 from tests.support.virtual_time import real_time
@@ -105,11 +103,6 @@ async def test_history_of_a_project_restores_its_data_and_offers_the_undo(
 
 @pytest.mark.slow
 async def test_plans_in_a_browser(web: PageClient, project: Project) -> None:
-    async def check(page: Page, name: str) -> None:
-        await assert_accessible(page)
-        if directory := os.environ.get("SCREENSHOTS"):
-            await take_screenshots(page, Path(directory, name))
-
     await asyncio.sleep(5)
     target_at = clock.now_s()
     await asyncio.sleep(5)
@@ -118,20 +111,20 @@ async def test_plans_in_a_browser(web: PageClient, project: Project) -> None:
         async with browser_page(web.origin, web.address, web.token) as page:
             await page.goto("/apps/store/history")
             await page.get_by_label("Restore to (UTC)").fill(format_time(target_at))
-            await check(page, "history")
+            await check_page(page, "history")
             await page.get_by_role("button", name="Restore to this time").click()
             await expect(page.locator("#plan")).to_contain_text("worker keeps the code of v2")
-            await check(page, "time-restore")
+            await check_page(page, "time-restore")
 
             await page.goto(ROLLBACK)
             await expect(page.locator("#plan")).to_contain_text(
                 "worker returns from v2 to the code and variables of v1"
             )
-            await check(page, "rollback")
+            await check_page(page, "rollback")
             await page.get_by_label("Type store to confirm").fill("store")
             await page.get_by_role("button", name="Roll back code and data").click()
             await page.get_by_role("link", name="Continue").click(timeout=90_000)
-            await check(page, "rolled-back")
+            await check_page(page, "rolled-back")
             await page.get_by_role("link", name="Undo the switch").click()
             await expect(page.locator("#plan")).to_contain_text(
                 "worker returns from v3 to the code and variables of v2"

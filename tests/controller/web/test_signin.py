@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import pkgutil
 import re
 import sys
@@ -34,7 +33,7 @@ from controller.server.auth.signin.worker import SigninWorkers
 from discovery.wire.errors import Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY
-from tests.support.browser import assert_accessible, browser_page, take_screenshots
+from tests.support.browser import browser_page, check_page
 from tests.support.dashboard_client import PageClient, PageReply
 from tests.support.oidc import authorize, running_oidc_provider
 from tests.support.signin import PASSWORD, totp_code
@@ -61,11 +60,9 @@ async def press(page: Page, name: str) -> None:
     await page.get_by_role("button", name=name, exact=True).last.click()
 
 
-async def check_page(page: Page, text: str) -> None:
+async def check_text(page: Page, text: str) -> None:
     await expect(page.locator("main")).to_contain_text(text)
-    await assert_accessible(page)
-    if directory := os.environ.get("SCREENSHOTS"):
-        await take_screenshots(page, Path(directory, "signin-" + text.lower().replace(" ", "-")))
+    await check_page(page, "signin-" + text.lower().replace(" ", "-"))
 
 
 async def test_first_administrator_uses_every_factor(
@@ -79,25 +76,25 @@ async def test_first_administrator_uses_every_factor(
     )
     link = await links.create(controller.backend.signin.accounts, None, web.origin)
     await page.goto(link.url)
-    await check_page(page, "first administrator")
+    await check_text(page, "first administrator")
     await page.get_by_label("User name").fill("alice")
     await page.get_by_label("Password").fill("password12345")
     await page.get_by_label("Passkey").check()
     await press(page, "Save and sign in")
-    await check_page(page, "too easy to guess")
+    await check_text(page, "too easy to guess")
     await page.get_by_label("Password").fill(PASSWORD)
     await press(page, "Save and sign in")
-    await check_page(page, "Save your recovery codes")
+    await check_text(page, "Save your recovery codes")
     await page.reload()
-    await check_page(page, "already used")
+    await check_text(page, "already used")
 
     await page.goto("/account")
     await press(page, "Add authenticator app")
     secret = await page.locator("#totp-key").inner_text()
-    await check_page(page, "Scan this")
+    await check_text(page, "Scan this")
     await page.get_by_label("Code from the app").fill(totp_code(secret))
     await press(page, "Save")
-    await check_page(page, "Six-digit codes")
+    await check_text(page, "Six-digit codes")
     token = next(cookie["value"] for cookie in await page.context.cookies() if cookie["name"] == "__Host-session")
     await press(page, "Sign out")
     await press(page, "Use a passkey")
@@ -121,7 +118,7 @@ async def test_first_administrator_uses_every_factor(
     await page.get_by_label("User name").fill("alice")
     await page.get_by_label("Password").fill(PASSWORD)
     await press(page, "Continue")
-    await check_page(page, "Code from the app")
+    await check_text(page, "Code from the app")
     await page.get_by_label("Code from the app").fill(totp_code(secret, 1))
     await press(page, "Sign in")
     for button, result in (("End", "Session ended"), ("Remove", "factor removed"), ("Regenerate", "not shown again")):
@@ -177,10 +174,10 @@ async def test_invited_user_signs_in_the_cli_through_a_provider(
         await press(page, "Sign out")
         await page.wait_for_url("/signin")
         await page.goto("/signin/oidc/callback?code=stolen&state=stolen")
-        await check_page(page, "another browser")
+        await check_text(page, "another browser")
         await page.goto("/cli")
         await press(page, "Use Example ID")
-        await check_page(page, "your own terminal")
+        await check_text(page, "your own terminal")
 
     arguments = re.findall(r"flynn (login .*)", invitation)[0].split()
     code = "import sys, controller.cli.main as cli; sys.exit(cli.main())"
@@ -189,7 +186,7 @@ async def test_invited_user_signs_in_the_cli_through_a_provider(
     await login.stdout.readuntil(b"code:\n\n")
     await page.get_by_label("Code").fill((await login.stdout.readline()).decode().lower())
     await press(page, "Continue")
-    await check_page(page, "30 days")
+    await check_text(page, "30 days")
     await press(page, "Approve")
     assert b"as bob" in (await login.communicate())[0]
 

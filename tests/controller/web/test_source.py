@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import expect
 
 from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant
@@ -30,7 +29,7 @@ from tests.controller.loops.webhooks.support import SimulatedForge
 from tests.controller.loops.webhooks.support import forge as forge
 from tests.controller.probes import ScriptedProbes
 from tests.controller.web.support import plan_fields
-from tests.support.browser import assert_accessible, browser_page, take_screenshots
+from tests.support.browser import browser_page, check_page
 from tests.support.dashboard_client import PageClient
 from tests.support.forge import TOKEN, ServedRepository
 from tests.support.memory_store import MemoryDiscovery
@@ -99,12 +98,6 @@ async def forms(
     builds.repository.git("init", "--quiet", "--initial-branch=main")
     async with builds.serve(discovery):
         yield NewAppForms(web, client, forge, builds.repository)
-
-
-async def check_page(page: Page, name: str) -> None:
-    await assert_accessible(page)
-    if directory := os.environ.get("SCREENSHOTS"):
-        await take_screenshots(page, Path(directory, name))
 
 
 @pytest.mark.real_time

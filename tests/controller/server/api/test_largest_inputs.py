@@ -49,7 +49,7 @@ REFUSED = {
         remove_certificate remove_shared_certificate drain_node check_caller_permission retry_attempt cancel_attempt
         approve_attempt move_route""",
     "needs a server that this test lacks": """create_join_token upload_build get_install_commands get_client_file
-        stream_access_log set_forge remove_forge list_repositories list_branches""",
+        stream_access_log set_forge remove_forge list_repositories list_branches plan_first_deploy""",
 }
 """By reason, the handlers that refuse their request. None has a field that can grow, except for `PARSED_ONLY`."""
 
@@ -86,7 +86,8 @@ async def test_every_endpoint_accepts_its_generated_input(
         await sweep.prepare_repetition([])
     refusals, listed = sweep.refusals(), set(" ".join(REFUSED.values()).split())
     assert not {name: error for name, error in refusals.items() if error.http_status == 500}
-    assert not sweep.missed_inputs(), "a field that can grow needs a valid value in vagrant/lab/largest.py"
+    missed = "\n".join(f"{name}: {error}" for name, error in sweep.missed_inputs().items())
+    assert not missed, f"a field that can grow needs a valid value in vagrant/lab/largest.py:\n{missed}"
     refused = set(map(name_of, sweep.refused_endpoints()))
     unexpected = {name: error.message for name, error in refusals.items() if name.split()[0] in refused - listed}
     assert not unexpected, "give these valid values in vagrant/lab/largest.py, or list them in REFUSED"
