@@ -14,16 +14,15 @@ import pytest
 from playwright.async_api import Locator, Page, expect
 
 from controller.web.pages import APP_TABS
-from tests.support.browser import CHROMIUM, assert_accessible, browser_page
+from tests.lab.dashboard_user import SLOW_STEP_TIMEOUT_MS, DashboardUser, chromium_in
+from tests.support.browser import assert_accessible, browser_page
 from tests.support.forge import TOKEN, serve_repository
-from tests.support.signin import PASSWORD, totp_code
 from tests.support.waiting import async_wait_until
 from vagrant.lab.cluster import Lab, cache_base_image
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(2400)]
-SLOW_STEP_TIMEOUT_MS = 300_000
 APP = "shop"
 SERVER = """
 import os
@@ -50,18 +49,6 @@ def first_link(lab: Lab) -> str:
 
 
 @pytest.fixture
-def chromium(lab: Lab, first_link: str, tmp_path: Path) -> Path:
-    """A program that starts Chromium in the network namespace of a fourth machine.
-
-    Chromium aborts its requests whenever an address changes, and concurrent tests change those of the host.
-    """
-    program = tmp_path / "chromium"
-    program.write_text(f'#!/bin/sh\nexec nsenter --net=/run/netns/{lab.add().link} {CHROMIUM} "$@"\n')
-    program.chmod(0o755)
-    return program
-
-
-@pytest.fixture
 def repository_url(lab: Lab, tmp_path: Path) -> Iterator[str]:
     with serve_repository(tmp_path, lab.gateway) as repository:
         repository.commit(FILES)
@@ -83,16 +70,6 @@ async def navigate(page: Page, name: str) -> None:
     for label in (*groups, name):
         async with page.expect_navigation():
             await page.get_by_role("navigation").get_by_role("link", name=label, exact=True).first.click()
-
-
-async def become_administrator(page: Page, link: str) -> None:
-    await page.goto(link, timeout=SLOW_STEP_TIMEOUT_MS)  # the first request starts the dashboard
-    await page.get_by_label("User name").fill("alice")
-    await page.get_by_label("Password").fill(PASSWORD)
-    await page.get_by_label("Code from").fill(totp_code(await page.inner_text("#totp-key")))
-    await press(page, "Save and sign in")
-    await page.get_by_text("I have saved").click()
-    await expect(page.get_by_text("Deploy your first app")).to_be_visible()
 
 
 async def create_app(page: Page, repository_url: str) -> None:
@@ -206,11 +183,11 @@ async def sign_out(page: Page) -> None:
     await expect(page).to_have_url(re.compile(r"/signin\?next="))
 
 
-async def test_from_first_link_to_sign_out(lab: Lab, first_link: str, chromium: Path, repository_url: str) -> None:
+async def test_from_first_link_to_sign_out(lab: Lab, first_link: str, repository_url: str, tmp_path: Path) -> None:
     node = lab["a"]
+    chromium = chromium_in(lab, tmp_path)
     async with browser_page(first_link.partition("/setup")[0], f"{node.address}:443", program=chromium) as page:
-        page.set_default_timeout(SLOW_STEP_TIMEOUT_MS / 2)
-        await become_administrator(page, first_link)
+        await DashboardUser(page).become_administrator(first_link)
         await create_app(page, repository_url)
         assert fetch(node) == "Hello"
         await add_postgres(page)

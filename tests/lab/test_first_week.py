@@ -213,7 +213,7 @@ async def run_command(user: DashboardUser, command: str) -> None:
 
 async def look_at_data(user: DashboardUser, seat: str) -> None:
     await user.open_tab("Databases")
-    await user.follow("Console", user.page.locator("[id^=database-]", has_text="DATABASE_URL"))
+    await user.follow("Console", user.page.locator("[id^=database-]").first)
     await user.press("Open console")
     await user.see("=>", ".xterm-rows")
     await user.page.keyboard.type("SELECT upper(seat) FROM tickets;\nDELETE FROM tickets;\n")

@@ -158,7 +158,7 @@ async def test_project_is_deployed_approved_and_configured_in_the_browser(
     await expect(page.locator("#output:not([data-stream])")).to_contain_text("Plan")
     await check_page(page, "approval")
     await page.get_by_role("button", name="Approve", exact=True).click()
-    await expect(page.locator("#attempt .steps")).to_contain_text("(running)", timeout=30_000)
+    await expect(page.locator("#attempt .steps").first).to_contain_text("(running)", timeout=30_000)
     await page.get_by_role("link", name="Continue").click(timeout=60_000)
     await expect(page.locator("#service-shop-web")).to_contain_text("Up")
     await check_page(page, "project")
