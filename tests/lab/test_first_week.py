@@ -158,6 +158,7 @@ async def add_domain(user: DashboardUser, week: FirstWeek, domain: str) -> None:
     await user.type("Domain", domain)
     await user.press("Add route")
     await user.see("Waiting for the DNS record")
+    await user.see("The certificate is pending")
     await user.look("domain-waiting")
     record_type, name, value = await user.page.locator("#dns td code").all_inner_texts()
     week.knot.set(name, record_type, value)
