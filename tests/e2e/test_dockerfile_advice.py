@@ -139,7 +139,9 @@ CASES = {
     ),
     "no-web-process": AdviceCase({**dockerfile(), "Procfile": "worker: sleep 900"}, "To serve them"),
     "no-files": AdviceCase({"Dockerfile": "FROM scratch\nCMD a\n"}, "use another base image", edit=dockerfile()),
-    "unknown-image": AdviceCase({"Dockerfile": "FROM @REGISTRY@/unknown\n"}, "Check its name", edit=dockerfile()),
+    "unknown-image": AdviceCase(
+        {"Dockerfile": "FROM @REGISTRY@/unknown\n"}, "check the image's name", edit=dockerfile()
+    ),
     "ignored-file": AdviceCase(
         {**dockerfile(), ".dockerignore": "page"}, "what .dockerignore lists", edit={".dockerignore": ""}
     ),
@@ -178,7 +180,7 @@ class AdvisedApp:
 
     def follow(self, log: str, lead: str, placeholders: dict[str, str], stdin: str = "") -> None:
         """Run the printed command after `lead`, and push again unless it does that itself."""
-        match = re.search(rf"{re.escape(lead)}: (flynn .*)", log)
+        match = re.search(rf"{re.escape(lead)}(?:: | `)(flynn [^`\n]*)", log)
         assert match, log
         command = match[1].strip()
         for placeholder, value in placeholders.items():
@@ -235,8 +237,8 @@ def test_advice_for_a_private_image_leads_to_a_serving_app(app: AdvisedApp, sand
     with open_registry(sandbox.gateway, password="sesame") as private:
         app.run(f"flynn registry add {private.address} --insecure")
         log = app.push({"Dockerfile": f"FROM {private.add('tiny')}\n{COPY_PAGE}"}).text
-        placeholders = {"HOST": private.address, "USER": f"{private.username} --password-stdin"}
-        app.follow(log, "For a private image", placeholders, stdin=private.password)
+        placeholders = {"USER": f"{private.username} --password-stdin"}
+        app.follow(log, "if it is private, run", placeholders, stdin=private.password)
     assert app.page() == PAGE
 
 
