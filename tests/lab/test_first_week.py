@@ -349,7 +349,7 @@ async def undo_destructive_release(user: DashboardUser, week: FirstWeek) -> None
         await user.finish_change()
 
     def has_migrated_data() -> bool:
-        return json.loads(week.request(PROJECT_DOMAIN, "versions") or "{}").get("schema") == 3
+        return bool(json.loads(week.request(PROJECT_DOMAIN, "versions") or "{}").get("schema") == 3)
 
     await async_wait_until("the migrated data is back", has_migrated_data, 120)
 
