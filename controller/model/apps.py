@@ -10,6 +10,7 @@ from controller.model.errors import AppProtected
 from controller.model.forks import ForkAllowance, ForkKind, ForkOrigin, ForkSettings
 from controller.model.names import is_web
 from controller.model.releases import PROCESS_TYPES_MAX, ProcessType
+from discovery.wire.errors import Remedy
 from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
 from hostd.types.limits import Variables
 from hostd.types.network import LINKS_MAX
@@ -24,6 +25,8 @@ COMPOSE_PROJECT_META_KEY = "compose.project"
 """Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
 COMPOSE_SERVICE_META_KEY = "compose.service"
 """Metadata key of such an app: the name of its main service."""
+COMPOSE_TASK_META_PREFIX = "compose.ran."
+"""Followed by a process type, this is the app's metadata key for the release in which that task last succeeded."""
 APPLIANCE_META_KEY = "appliance"
 """Metadata key of a system app that runs a database service. Its value is the name of the provider."""
 DISPOSABLE_META_KEY = "appliance.disposable"
@@ -139,12 +142,13 @@ AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asl
 class PendingSetting(msgspec.Struct, frozen=True, kw_only=True):
     """A setting that is stored but not yet in effect, and the command that applies it.
 
-    `kind` is `variables`, `links` or `volumes`.
+    `kind` is `variables`, `links` or `volumes`. `remedy` has the same command, together with its request.
     """
 
     kind: str
     message: str
     command: str
+    remedy: Remedy | msgspec.UnsetType = msgspec.UNSET
 
 
 class AppStatus(App, frozen=True, kw_only=True):
@@ -158,10 +162,14 @@ class AppStatus(App, frozen=True, kw_only=True):
     url: str = ""
     host_names: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     has_failed_first_deploy: bool | msgspec.UnsetType = msgspec.UNSET
+    is_finished: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set for a `stopped` app whose compose services all run once, such as a migration, and have succeeded."""
 
     @property
     def shown_state(self) -> str:
-        """The state for people. `state` cannot be `failed`, because clients of 1.0.0 refuse an unknown value."""
+        """The state for people. `state` lacks `failed` and `finished`, because clients of 1.0.0 refuse new values."""
+        if self.is_finished:
+            return "finished"
         return "failed" if self.has_failed_first_deploy else self.state
 
 

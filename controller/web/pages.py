@@ -11,7 +11,7 @@ handler's API calls again, and only that check is a security boundary.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 from urllib.parse import quote, unquote
@@ -25,21 +25,26 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
+from controller.model.projects import is_source_app
+from controller.model.remedies import access_target_of, concerns_resource, endpoint_of
 from controller.web.drafts import AppDrafts
+from controller.web.guides import GuideLibrary
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, Remedy
 from discovery.wire.http.server import RequestContext, send_events
 
 FORM_MAX_BYTES = 64 * 1024
 APP_TABS = {
-    "Runtime": ("processes", "cron", "terminal"),
-    "Deploys": ("releases", "review-apps"),
+    "Runtime": ("processes", "run", "cron", "terminal"),
+    "Deploys": ("deploys", "review-apps"),
     "Monitoring": ("logs", "metrics"),
     "Data": ("databases", "volumes", "history"),
-    "Configuration": ("variables", "routes", "members", "settings"),
+    "Configuration": ("variables", "routes", "source", "members", "settings"),
 }
 """The groups of an app's pages, with the last segment of each page's path."""
+_TABS_OF_JOBS = frozenset({"processes", "run", "cron", "terminal", "logs", "metrics", "databases", "volumes", "routes"})
+"""The pages that mean nothing for the source app of a project, which runs no jobs."""
 _NOTICE_COOKIE = "notice"
 
 
@@ -51,6 +56,7 @@ class PageRequest:
     api: ControllerClient
     templates: jinja2.Environment
     drafts: AppDrafts
+    guides: GuideLibrary
     page_permissions: Mapping[str, Permission]
     """The permission of each page that can be opened, by path pattern."""
     origin: str = ""
@@ -76,20 +82,48 @@ class PageRequest:
     def is_htmx(self) -> bool:
         return "hx-request" in self.http.raw.headers
 
+    @property
+    def request_id(self) -> str:
+        """The value of `ui.request_id()` in the form. The controller starts only one change for each such value."""
+        return self.text("request_id")
+
     def can(self, permission: str, app: App | None = None) -> bool:
         """Return whether the user has a permission on `app`, or else on the page's app, team or cluster."""
         target = app or self.target_app or self.target_team
         return self.viewer is not None and self.viewer.can(Permission(permission), target)
 
-    def can_open(self, pattern: str) -> bool:
-        """Return whether the user may open the page with this path pattern."""
-        permission, app = self.page_permissions.get(pattern), self.target_app if "{app}" in pattern else None
-        return permission is not None and self.viewer is not None and self.viewer.can(permission, app)
+    def can_run_remedy(self, remedy: Remedy, app: App | None = None) -> bool:
+        """Return whether a remedy has a request that the user may send for `app`, or else for the page's app."""
+        endpoint = endpoint_of(remedy.request) if remedy.request else None
+        if endpoint is None or self.viewer is None:
+            return False
+        target = None if remedy.needs_cluster_role else access_target_of(endpoint, app or self.target_app)
+        return self.viewer.can(endpoint.permission, target)
+
+    def runnable_remedies(self, remedies: Iterable[Remedy], app: App | None = None) -> list[Remedy]:
+        """Return the remedies for which `can_run_remedy` holds."""
+        return [remedy for remedy in remedies if self.can_run_remedy(remedy, app)]
+
+    def remedy_action(self, remedy: Remedy, app: App | None = None) -> str:
+        """Return the path of the form handler in `views/remedies.py` for a remedy that `can_run_remedy`."""
+        assert remedy.request is not None
+        endpoint = endpoint_of(remedy.request)
+        assert endpoint is not None
+        path = f"/remedies/{endpoint.method.lower()}{remedy.request.path}"
+        app = app or self.target_app
+        return fill_path("/apps/{}", app.id) + path if app and concerns_resource(endpoint) else path
+
+    def can_open(self, pattern: str, app: App | None = None) -> bool:
+        """Return whether the user may open the page with this path pattern, of `app` or else of the page's app."""
+        permission = self.page_permissions.get(pattern)
+        target = (app or self.target_app) if "{app}" in pattern else None
+        return permission is not None and self.viewer is not None and self.viewer.can(permission, target)
 
     def app_tabs(self) -> dict[str, list[str]]:
         """Return the part of `APP_TABS` that the user may open."""
+        hidden = _TABS_OF_JOBS if is_source_app(self.app) else ()
         groups = {
-            label: [name for name in names if self.can_open(f"/apps/{{app}}/{name}")]
+            label: [name for name in names if name not in hidden and self.can_open(f"/apps/{{app}}/{name}")]
             for label, names in APP_TABS.items()
         }
         return {label: names for label, names in groups.items() if names}
@@ -147,6 +181,7 @@ class WebPage:
     handler: PageHandler
     kind: PageKind = "page"
     form_max_bytes: int = FORM_MAX_BYTES
+    """With 0, the body is not a form, and the handler reads it."""
     allows_inline_styles: bool = False
 
 

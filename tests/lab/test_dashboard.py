@@ -14,16 +14,15 @@ import pytest
 from playwright.async_api import Locator, Page, expect
 
 from controller.web.pages import APP_TABS
-from tests.support.browser import CHROMIUM, assert_accessible, browser_page
+from tests.lab.dashboard_user import SLOW_STEP_TIMEOUT_MS, DashboardUser, chromium_in
+from tests.support.browser import assert_accessible, browser_page
 from tests.support.forge import TOKEN, serve_repository
-from tests.support.signin import PASSWORD, totp_code
 from tests.support.waiting import async_wait_until
 from vagrant.lab.cluster import Lab, cache_base_image
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(2400)]
-SLOW_STEP_TIMEOUT_MS = 300_000
 APP = "shop"
 SERVER = """
 import os
@@ -50,18 +49,6 @@ def first_link(lab: Lab) -> str:
 
 
 @pytest.fixture
-def chromium(lab: Lab, first_link: str, tmp_path: Path) -> Path:
-    """A program that starts Chromium in the network namespace of a fourth machine.
-
-    Chromium aborts its requests whenever an address changes, and concurrent tests change those of the host.
-    """
-    program = tmp_path / "chromium"
-    program.write_text(f'#!/bin/sh\nexec nsenter --net=/run/netns/{lab.add().link} {CHROMIUM} "$@"\n')
-    program.chmod(0o755)
-    return program
-
-
-@pytest.fixture
 def repository_url(lab: Lab, tmp_path: Path) -> Iterator[str]:
     with serve_repository(tmp_path, lab.gateway) as repository:
         repository.commit(FILES)
@@ -82,32 +69,23 @@ async def navigate(page: Page, name: str) -> None:
     groups = [group for group, names in APP_TABS.items() if name.lower() in names]
     for label in (*groups, name):
         async with page.expect_navigation():
-            await page.get_by_role("navigation").get_by_role("link", name=label, exact=True).click()
-
-
-async def become_administrator(page: Page, link: str) -> None:
-    await page.goto(link, timeout=SLOW_STEP_TIMEOUT_MS)  # the first request starts the dashboard
-    await page.get_by_label("User name").fill("alice")
-    await page.get_by_label("Password").fill(PASSWORD)
-    await page.get_by_label("Code from").fill(totp_code(await page.inner_text("#totp-key")))
-    await press(page, "Save and sign in")
-    await page.get_by_text("I have saved").click()
-    await expect(page.get_by_text("Deploy your first app")).to_be_visible()
+            await page.get_by_role("navigation").get_by_role("link", name=label, exact=True).first.click()
 
 
 async def create_app(page: Page, repository_url: str) -> None:
     await navigate(page, "New app")
+    await page.get_by_role("link", name="Git URL").click()
     await page.get_by_label("Name", exact=True).fill(APP)
     await page.get_by_label("Repository URL").fill(repository_url)
     await page.get_by_label("Access token").fill(TOKEN)
     await page.get_by_label("Variables").fill("GREETING=Hello")
+    await press(page, "Show plan")
+    await expect(page.get_by_text("is built as one app")).to_be_visible(timeout=SLOW_STEP_TIMEOUT_MS)
     await press(page, "Deploy")
-    # Only the page of an unfinished deploy has a stream.
-    await expect(page.locator("#output[data-stream]")).to_contain_text("Python", timeout=SLOW_STEP_TIMEOUT_MS)
-    await expect(page.locator("#creation-state")).not_to_have_text("Deploying", timeout=SLOW_STEP_TIMEOUT_MS)
-    await expect(page.locator("#creation-state"), await page.inner_text("main")).to_have_text("Done")
-    await page.get_by_role("link", name="Go to app").click()
-    await page.wait_for_url(f"/apps/{APP}")
+    await page.wait_for_url(f"/apps/{APP}/attempts/1", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("main")).to_contain_text("Python", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("main .state", has_text="Deployed")).to_be_visible(timeout=SLOW_STEP_TIMEOUT_MS)
+    await page.goto(f"/apps/{APP}")
 
 
 async def add_postgres(page: Page) -> None:
@@ -156,8 +134,9 @@ async def roll_back(page: Page, node: Machine) -> None:
     async def expect_release(number: int) -> None:
         await expect(page.locator(f"#release-{number}")).to_contain_text("Current", timeout=SLOW_STEP_TIMEOUT_MS)
 
-    await navigate(page, "Releases")
-    good_number = int((await page.locator("#history td strong").first.inner_text()).removeprefix("v"))
+    await navigate(page, "Deploys")
+    current_row = page.locator("#history tr", has_text="Current")
+    good_number = int((await current_row.locator("td").first.inner_text()).rpartition("v")[2])
     await navigate(page, "Variables")
     await press(page, "Add variable")
     await page.get_by_label("New name").fill("BANNER")
@@ -167,6 +146,7 @@ async def roll_back(page: Page, node: Machine) -> None:
     assert fetch(node) == "Closed"
     await press(page, f"Roll back to v{good_number}")
     await page.click("#confirm-yes")
+    await page.get_by_role("link", name="Continue").click(timeout=SLOW_STEP_TIMEOUT_MS)
     await expect_release(good_number + 2)
     assert fetch(node) == "Hello"
 
@@ -203,11 +183,11 @@ async def sign_out(page: Page) -> None:
     await expect(page).to_have_url(re.compile(r"/signin\?next="))
 
 
-async def test_from_first_link_to_sign_out(lab: Lab, first_link: str, chromium: Path, repository_url: str) -> None:
+async def test_from_first_link_to_sign_out(lab: Lab, first_link: str, repository_url: str, tmp_path: Path) -> None:
     node = lab["a"]
+    chromium = chromium_in(lab, tmp_path)
     async with browser_page(first_link.partition("/setup")[0], f"{node.address}:443", program=chromium) as page:
-        page.set_default_timeout(SLOW_STEP_TIMEOUT_MS / 2)
-        await become_administrator(page, first_link)
+        await DashboardUser(page).become_administrator(first_link)
         await create_app(page, repository_url)
         assert fetch(node) == "Hello"
         await add_postgres(page)

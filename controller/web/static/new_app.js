@@ -1,24 +1,9 @@
-// Append a deploy's output as it arrives, and load the result when it ends.
+// Fill a variable's field with a random secret. Hexadecimal digits need no quoting in a URL or a shell.
 "use strict";
 
-{
-  const output = document.getElementById("output");
-  output?.scrollTo(0, output.scrollHeight);
-  if (output?.dataset.stream) {
-    const { dataset } = output;
-    const stop = dashboard.stream(
-      () => `${dataset.stream}?position=${dataset.position}`,
-      (event) => {
-        const isAtEnd = output.scrollHeight - output.scrollTop - output.clientHeight < 40;
-        dataset.position = event.position;
-        if (event.text) output.append(event.text);
-        if (output.textContent.length > 2 * dataset.lengthMax) output.textContent = output.textContent.slice(-dataset.lengthMax);
-        if (isAtEnd) output.scrollTo(0, output.scrollHeight);
-        if (event.has_ended) {
-          stop();
-          location.reload();
-        }
-      },
-    );
-  }
-}
+document.addEventListener("click", (event) => {
+  const input = event.target.closest("[data-generate]")?.parentElement.querySelector("input");
+  if (!input) return;
+  const bytes = crypto.getRandomValues(new Uint8Array(32));
+  input.value = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+});

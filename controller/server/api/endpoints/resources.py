@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.changes import Change
-from controller.model.endpoints.history import GET_HISTORY, PLAN_RESOURCE_RESTORE
+from controller.model.endpoints.history import GET_HISTORY, PLAN_APP_RESTORE, PLAN_RESOURCE_RESTORE
 from controller.model.endpoints.resources import (
     ADD_EXTENSIONS,
     ADD_LOGIN,
@@ -125,6 +125,8 @@ async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
     if request.body.is_app_locked is True and not is_root_transfer(request):
         raise Forbidden("only `hostd restore` can load a dump under a lock of its own", hint="omit is_app_locked")
+    if request.body.operation == "console":
+        request.audit.details["access"] = "read-only" if request.body.is_read_only else "read-write"
     return await request.backend.resources.start_job(
         request.app, request.http.path["resource"], request.body, is_root_transfer=is_root_transfer(request)
     )
@@ -240,17 +242,27 @@ async def get_backups(request: ApiRequest[None]) -> BackupReport:
 async def get_history(request: ApiRequest[None]) -> AppTimeline:
     """Get an app's deploys, database switches and backups, and the times to which it can be restored."""
     await request.backend.jobs.wait_for_hosts()
-    return await request.backend.resources.history.timeline(request.app)
+    deployments = await request.backend.deployment_cache.list_deployments(request.app.id)
+    return await request.backend.resources.history.timeline(request.app, deployments)
+
+
+@endpoints.add(PLAN_APP_RESTORE)
+async def plan_app_restore(request: ApiRequest[None]) -> RestorePlan:
+    """Show the release that served at a time, and the backups with the app's databases and volumes of that time."""
+    return await request.backend.resources.plan_restore(request.app, _target_at(request))
 
 
 @endpoints.add(PLAN_RESOURCE_RESTORE)
 async def plan_resource_restore(request: ApiRequest[None]) -> RestorePlan:
     """Show which backup a restore of an app's resource would read. It follows the app's history."""
+    return await request.backend.resources.plan_restore(request.app, _target_at(request), request.http.path["resource"])
+
+
+def _target_at(request: ApiRequest[None]) -> float:
     try:
-        target_at = float(request.http.query.get("at", 0))
+        return float(request.http.query.get("at", 0))
     except ValueError:
         raise Invalid("`at` is not a number", hint="pass a Unix time in seconds") from None
-    return await request.backend.resources.plan_restore(request.app, target_at, request.http.path["resource"])
 
 
 @endpoints.add(REQUEST_BACKUP)
