@@ -588,7 +588,7 @@ async def _apply_logs(replay: LogReplay, dump: Path) -> None:
         dump.unlink()
         logins = [Login(name, secrets.token_hex(16)) for name in await asyncio.to_thread(replay.logins)]
         await admin.query(_PROBE_TABLE_SQL + _grant_sql(database, logins))
-        await replay.run(admin.run_stream)
+        await replay.run(admin.run_stream, replace(admin, database=database).run_stream)
         replay.check_marker(await admin.query(READ_MARKER_SQL))
         shutil.rmtree(replay.directory)
         with dump.open("wb") as file:

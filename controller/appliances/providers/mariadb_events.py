@@ -15,6 +15,7 @@ from typing import NamedTuple
 _MAGIC_BYTES, _HEADER_BYTES = 4, 19
 _QUERY_EVENT, _XID_EVENT, _GTID_EVENT = 2, 16, 162
 _ALTER_TABLE = re.compile(rb"ALTER\s+(\w+\s+){0,2}TABLE\b", re.IGNORECASE)
+_ALTER_DATABASE = re.compile(rb"ALTER\s+(DATABASE|SCHEMA)\b", re.IGNORECASE)
 _VOLATILE_CALL = re.compile(rb"\b(UUID\w{0,6}|SYS_GUID|RAND|RANDOM_BYTES|SYSDATE)\s*\(", re.IGNORECASE)
 
 
@@ -24,6 +25,7 @@ class LogEvent(NamedTuple):
     transaction_position: int
     ended_at: int
     is_replayable: bool
+    alters_database: bool = False
 
 
 def _events_in(path: Path) -> Iterator[LogEvent]:
@@ -40,7 +42,12 @@ def _events_in(path: Path) -> Iterator[LogEvent]:
             elif kind == _QUERY_EVENT:
                 body = log[position : position + size_bytes]
                 is_volatile = _ALTER_TABLE.search(body) and _VOLATILE_CALL.search(body)
-                yield LogEvent(transaction_position, event_at + duration_s, is_replayable=not is_volatile)
+                yield LogEvent(
+                    transaction_position,
+                    event_at + duration_s,
+                    is_replayable=not is_volatile,
+                    alters_database=bool(_ALTER_DATABASE.search(body)),
+                )
             position += size_bytes
 
 
@@ -56,6 +63,11 @@ def position_at(path: Path, time_at: int) -> int:
 def first_unreplayable(path: Path) -> LogEvent | None:
     """Return the first statement that may fill a column with random values. DDL is logged without its rows."""
     return next((event for event in _events_in(path) if not event.is_replayable), None)
+
+
+def alter_database_positions(path: Path) -> list[int]:
+    """Return the positions of the transactions that have an `ALTER DATABASE`, in ascending order."""
+    return sorted({event.transaction_position for event in _events_in(path) if event.alters_database})
 
 
 def opened_at(path: Path) -> int:

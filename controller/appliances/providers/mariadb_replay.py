@@ -14,7 +14,7 @@ from pathlib import Path
 from controller.appliances.providers.base import pipe_between
 from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program
 from controller.appliances.providers.mariadb_chain import LogBatch, LogName, LogSpan, batches_in, dumps_in, spans_in
-from controller.appliances.providers.mariadb_events import find_all, opened_at, position_at
+from controller.appliances.providers.mariadb_events import alter_database_positions, find_all, opened_at, position_at
 from controller.appliances.providers.mariadb_shipper import LOG_STATUS_SQL
 from controller.appliances.providers.restic import ResticRepository, ResticSnapshot
 from controller.appliances.providers.snapshots import newest_dump
@@ -29,6 +29,9 @@ _POLL_INTERVAL_S = 3.0
 _NO_CONNECTION_ERROR = re.compile(r"ERROR 20\d\d ")
 """The client's own errors. A server that refuses a login replies with another number."""
 _BINLOG_ARGS = ("mariadb-binlog", "--no-defaults", "--verify-binlog-checksum")
+
+SqlRunner = Callable[[int], Awaitable[None]]
+"""Runs the statements that it reads from a file descriptor, in a new session."""
 
 
 async def wait_for_shipment(
@@ -106,22 +109,30 @@ class LogReplay:
             self._logs.append(path)
 
     def logins(self) -> set[str]:
-        """Return the logins that the logs name. A view's definer and that of `SET PASSWORD` must exist. Blocks."""
-        pattern = rb"(?:DEFINER=`|SET PASSWORD FOR ')(db_[a-z0-9_]{1,60})[`']@[`']%"
+        """Return the logins that the logs name. Blocks.
+
+        The replay fails unless a view's definer exists, and every login that has changed its own password or role.
+        A read-only login can do that too.
+        """
+        prefix = rb"(?:DEFINER=`|SET PASSWORD FOR '|SET DEFAULT ROLE 'NONE' FOR ')"
+        pattern = prefix + rb"((?:reader_)?db_[a-z0-9_]{1,60})[`']@[`']%"
         return {name.decode() for path in self._logs for (name,) in find_all(pattern, path)}
 
-    async def run(self, run_sql: Callable[[int], Awaitable[None]]) -> None:
-        """Pass the logs' statements to `run_sql`, which reads them from a file descriptor."""
+    async def run(self, run_sql: SqlRunner, run_sql_in_database: SqlRunner) -> None:
+        """Pass the logs' statements to the functions. The second one first selects the app's database."""
         # A session can set its own clock, so the times of commits decide only within the last log.
         for logs, is_last in ((self._logs[:-1], False), (self._logs[-1:], True)):
-            options = [f"--start-position={self._position}"] if logs[:1] == self._logs[:1] else []
-            if is_last and logs and self.target_at < math.inf:
+            if not logs:
+                continue
+            start_position = self._position if logs[0] == self._logs[0] else None
+            stop_position = None
+            if is_last and self.target_at < math.inf:
                 await self._raise_if_damaged(logs)
                 stop_position = await asyncio.to_thread(position_at, logs[0], int(self.target_at))
-                options.append(f"--stop-position={stop_position}")
             try:
-                if logs:
-                    await pipe_between(partial(_decode, logs, options), run_sql)
+                for session in await asyncio.to_thread(_split_into_sessions, logs, start_position, stop_position):
+                    decode = partial(_decode, session.logs, session.options())
+                    await pipe_between(decode, run_sql_in_database if session.needs_database else run_sql)
             except EngineFailed as error:
                 await self._raise_if_damaged(logs)
                 reason = f"failed to replay binary logs {logs[0].name} to {logs[-1].name}: {error.message}"
@@ -143,6 +154,42 @@ class LogReplay:
             except EngineFailed as error:
                 reason = f"binary log {path.name} is damaged: {error.message}"
                 raise self.span.failure(reason, opened_at(path)) from error
+
+
+@dataclass
+class _ReplaySession:
+    """The part of the logs that one client session runs. The positions are in its first and in its last log."""
+
+    logs: list[Path]
+    start_position: int | None
+    stop_position: int | None = None
+    needs_database: bool = False
+
+    def options(self) -> list[str]:
+        positions = {"--start-position": self.start_position, "--stop-position": self.stop_position}
+        return [f"{option}={position}" for option, position in positions.items() if position is not None]
+
+
+def _split_into_sessions(
+    logs: Sequence[Path], start_position: int | None, stop_position: int | None
+) -> list[_ReplaySession]:
+    """Start a new session at each `ALTER DATABASE`. Blocks.
+
+    That statement may omit the name, as it does in every load of a dump. mariadb-binlog prints no `USE` before it, so
+    it fails unless its session has selected the database. Selecting it once is not enough, because a load first drops
+    the database, which deselects it. Other sessions select none, because it may not exist where they start.
+    """
+    sessions = [_ReplaySession([], start_position)]
+    for path in logs:
+        sessions[-1].logs.append(path)
+        for position in alter_database_positions(path):
+            is_before_start = path == logs[0] and start_position is not None and position < start_position
+            is_after_stop = path == logs[-1] and stop_position is not None and position >= stop_position
+            if not (is_before_start or is_after_stop):
+                sessions[-1].stop_position = position
+                sessions.append(_ReplaySession([path], position, needs_database=True))
+    sessions[-1].stop_position = stop_position
+    return sessions
 
 
 async def _decode(logs: Sequence[Path], options: Sequence[str], output_fd: int | None) -> None:

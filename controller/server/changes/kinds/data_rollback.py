@@ -184,7 +184,7 @@ async def _restore(rollbacks: DataRollbacks, run: ChangeRun, plan: DataRollbackP
         await operations.once_restorable(run, partial(rollbacks.secure, plan, names))
     except ChangeFailed as error:
         copy = "the replaced data stays attached as a spare copy" if plan.is_undo else "the copy is deleted"
-        error.hint = f"the code and the data are unchanged, and {copy}; see `flynn pg backups`"
+        error.hint = f"the code and the data are unchanged, and {copy}; see `flynn history`"
         raise
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -16,10 +17,11 @@ from controller.appliances.providers.mariadb_chain import LogBatch, batches_in
 from controller.appliances.providers.mariadb_shipper import logs_in
 from controller.appliances.providers.restic import ResticRepository
 from controller.model.errors import EngineFailed
-from controller.model.resources import BackupHistory, RepositoryAccess
+from controller.model.resources import CONSOLE_READER_SUFFIX, READER_PREFIX, BackupHistory, RepositoryAccess
 from controller.state.resources import records
 from discovery import clock
 from hostd.types.limits import MIB
+from hostd.types.network import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.providers.backup_store_support import RunningBackupStore
 from tests.controller.appliances.providers.backup_store_support import server as server
 from tests.controller.appliances.providers.mariadb_support import PROVIDER, sql
@@ -132,6 +134,29 @@ async def test_random_default_ends_the_window_and_a_new_password_does_not(origin
     await origin.back_up()
     rows = await sql(origin.url, "SELECT * FROM t")
     assert await restored(origin, before_at, window.until_at, 0, query="SELECT * FROM t") == ["1", "1\n2", rows]
+
+
+async def test_replay_continues_after_the_load_of_a_dump(origin: SnapshotServer, tmp_path: Path) -> None:
+    await begin(origin)
+    with (tmp_path / "dump").open("wb") as file:
+        await PROVIDER.dump(origin.url, file.fileno())
+    await sql(origin.url, "ALTER DATABASE COLLATE utf8mb4_bin; INSERT INTO t VALUES (2)")
+    before_at = await next_second()
+    await origin.load((tmp_path / "dump").read_bytes())
+    await insert(origin, 3)
+    assert await restored(origin, before_at, await next_second(), 0) == ["1,2", "1,3", "1,3"]
+
+
+async def test_replay_accepts_what_a_reader_can_do_to_its_own_login(origin: SnapshotServer) -> None:
+    await begin(origin)
+    database = origin.database
+    reader = records.new_login(READER_PREFIX + database.name + CONSOLE_READER_SUFFIX)
+    await origin.configure(databases=(replace(database, reader=reader),))
+    url = PROVIDER.url(replace(database, logins=(reader,)), origin.member.ports[0])
+    await sql(url.replace(INTERNAL_ROUTER_HOST, "127.0.0.1"), "SET PASSWORD = PASSWORD('other')")
+    await sql(origin.url, "SET DEFAULT ROLE NONE")
+    await insert(origin, 2)
+    assert await restored(origin, 0) == ["1,2"]
 
 
 async def test_commit_is_shipped_within_a_minute_and_an_idle_server_ships_nothing(
