@@ -59,10 +59,11 @@ class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """How a change ended. Unless it succeeded, it has an `error`, and the other fields describe its steps.
 
     `interrupted` is a step that had begun. It may have taken effect, or may still do so. `build` is the result of
-    a `NewCodeDeploy`.
+    a `NewCodeDeploy`. A change that succeeded has a `warning` if the app still does not work.
     """
 
     error: ErrorBody | None = None
+    warning: str | msgspec.UnsetType = msgspec.UNSET
     changed: tuple[str, ...] = ()
     interrupted: str = ""
     unchanged: tuple[str, ...] = ()
@@ -154,6 +155,7 @@ class ChangeJournal(msgspec.Struct, frozen=True, kw_only=True):
     values: dict[str, str] = {}
     build: BuildOutcome | msgspec.UnsetType = msgspec.UNSET
     deploy: DeployReport | msgspec.UnsetType = msgspec.UNSET
+    warning: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class UndoResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

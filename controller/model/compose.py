@@ -6,7 +6,7 @@ Every path is an absolute path on the client, in POSIX form. The Windows path `C
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Literal, NoReturn
 
 from msgspec import UNSET, Struct, UnsetType
@@ -257,10 +257,11 @@ def project_apps(apps: Iterable[App], project_name: str) -> dict[str, App]:
     return {app.meta.get(COMPOSE_SERVICE_META_KEY, app.name): app for app in own_apps}
 
 
-def refuse_project(name: str, refusals: Iterable[str], print_notice: Callable[[str], object]) -> NoReturn:
-    """Print all reasons to refuse a project, and raise `Invalid`."""
+def refuse_project(name: str, refusals: Sequence[str], print_notice: Callable[[str], object]) -> NoReturn:
+    """Print all reasons to refuse a project, and raise `Invalid`. A list of deploys shows only that error's message."""
     print_notice("Not possible on this cluster:")
     for refusal in refusals:
         print_notice(f"  {refusal}")
     hint = "change these settings in the file, or in a compose.override.yaml"
-    raise Invalid(f"cannot deploy {name}; nothing was changed", hint=hint)
+    others = f" (and {len(refusals) - 1} more)" if len(refusals) > 1 else ""
+    raise Invalid(f"cannot deploy {name}, so nothing was changed: {refusals[0]}{others}", hint=hint)

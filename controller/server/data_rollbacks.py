@@ -610,7 +610,8 @@ class DataRollbacks:
             await self.check_bases(plan)
             # An app's history needs its entries in this order: the rollback, the databases, the release.
             for item in plan.apps or ():
-                # Without a subject, an undo would assume that the app has returned to other code.
+                # An undo finds everything that switched together by this subject, which is the ID of the change.
+                # An entry without one has its older meaning: a single app that has also returned to earlier code.
                 subject = change_id if plan.other_apps or plan.keeps_code else ""
                 entry = history_records.entry(EntryKind.ROLLBACK, subject, "" if item.keeps_code else plan.before_id)
                 await history_records.record(transaction, item.app_id, entry)

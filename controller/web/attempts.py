@@ -67,7 +67,8 @@ class AttemptList:
         if not self.is_project:
             releases = attempt.release_ids
             return fill_path("/apps/{}/rollback-with-data?before={}", attempt.app, releases[0]) if releases else ""
-        # A release names a restore point only in its own app, so a project offers only its latest point.
+        # That page finds a restore point by a release of the same app. A project's page belongs to its source app,
+        # which has no releases. It can therefore undo only the latest deploy that has a restore point.
         is_overtaken = any(item.has_restore_point and item.number > attempt.number for item in self.attempts)
         return "" if is_overtaken else fill_path("/apps/{}/rollback-with-data", attempt.app)
 

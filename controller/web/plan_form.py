@@ -128,11 +128,13 @@ class PlanForm:
     ) -> Response:
         """Respond with the fragment that has the fields and the plan. A single app has no `plan`."""
         services = (plan and plan.services) or ()
-        without_domains = {item.target: item for item in self.domains}
+        # The plan's services include the domains that the user has entered. The keys of `self.domains` are the same
+        # services as the first plan had them, with only the addresses from the compose file. The form keeps those.
+        original_services = {item.target: item for item in self.domains}
         shown = _ShownPlan(
             subject=self._subject,
             facts=frozenset(_facts(plan or ComposePlan(), details)),
-            services=tuple(without_domains.get(item.target, item) for item in services),
+            services=tuple(original_services.get(item.target, item) for item in services),
         )
         proposal = (plan and plan.proposal) or ()
         fields = [
@@ -152,6 +154,7 @@ class PlanForm:
         )
 
     def _domain_field(self, planned: ServiceAddresses, original: ServiceAddresses, *, is_proposed: bool) -> DomainField:
+        """Return the field of one service. `planned` includes the domains that the user entered, and `original` not."""
         name = _DOMAIN_PREFIX + planned.target
         if original in self.domains or (name in self._request.form and not original.addresses):
             value = self._request.text(name)

@@ -105,6 +105,8 @@ class ValkeyProvider(SnapshotProvider):
 
     def url(self, database: Database, port: int) -> str:
         login = database.logins[0]
+        # Apps use Valkey's default user, which has no name in a URL. For the URL of a read-only console, the caller
+        # passes a database whose first login is its reader, and that is a named user.
         username = login.username if login == database.reader else ""
         return f"redis://{username}:{login.password}@{INTERNAL_ROUTER_HOST}:{port}"
 

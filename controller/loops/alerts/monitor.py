@@ -196,12 +196,16 @@ class ProblemMonitor:
         apps = {app_id: app}
         failed_jobs = [job for job in self._hosts.jobs_of(app_id) if job.status in ("crashed", "failed")]
         deliveries = {}
+        has_newer_attempt = False
         queue = self._informers.of(tables.WEBHOOK_QUEUES).last_known.get(app_id, DeliveryQueue())
         for delivery in queue.deliveries:
             # A failed push or command has told its user, so only the failure of a webhook is a problem.
             is_unseen_failure = delivery.state == "failed" and delivery.attempt.trigger == "webhook"
             if delivery.action == "deploy" and (delivery.state in ("deployed", "released") or is_unseen_failure):
                 deliveries[app_id] = delivery
+                has_newer_attempt = False
+            elif delivery.action == "deploy" and delivery.attempt_state not in ("ignored", "skipped"):
+                has_newer_attempt = True
         conditions = self._conditions_of(app.name)
         conditions += [problems.approval_condition(app, item) for item in queue.deliveries if item.needs_approval]
         if queue.status_error:
@@ -215,7 +219,13 @@ class ProblemMonitor:
             conditions.append(suspension.condition())
         found = [
             *problems.from_conditions(conditions, apps, failed_jobs),
-            *problems.failed_deploys(apps, self._deployments.get(app_id).values(), deliveries, failed_jobs),
+            *problems.failed_deploys(
+                apps,
+                self._deployments.get(app_id).values(),
+                deliveries,
+                failed_jobs,
+                has_newer_attempt=has_newer_attempt,
+            ),
             *problems.failed_runs(apps, self._schedules.get(app_id).values()),
         ]
         return [replace(item, causes=tuple(sorted(self._possible_causes(item))) or item.causes) for item in found]

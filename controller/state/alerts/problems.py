@@ -108,10 +108,13 @@ def failed_deploys(
     deployments: Iterable[Deployment],
     deliveries: Mapping[str, Delivery],
     failed_jobs: list[Job],
+    *,
+    has_newer_attempt: bool = False,
 ) -> Iterator[Problem]:
     """Yield a problem for each app whose last finished deploy failed.
 
     `deliveries` has the last finished webhook deploy by app ID. A job's output may contain secrets, so it is omitted.
+    With `has_newer_attempt`, no retry is offered, because it would put the failed commit over newer code.
     """
     latest = {item.app_id: item for item in sorted(deployments, key=lambda item: item.created_at) if item.finished_at}
     for app in apps.values():
@@ -124,7 +127,9 @@ def failed_deploys(
             message = f"The last deploy of app {app.name} from its webhook failed."
             hint = f"See `{command} deploys log {delivery.number}`. {hint}"
             condition = Condition("deploy-failed", message, hint, app=app.name)
-            yield from_condition(condition.offering(*remedies, _retry_remedy(app, delivery.number)), app.id)
+            if not has_newer_attempt:
+                remedies.append(_retry_remedy(app, delivery.number))
+            yield from_condition(condition.offering(*remedies), app.id)
         elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
             reason = failure_reason(deployment)
             action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"

@@ -137,6 +137,8 @@ class WebhookService:
             raise DeadlineExceeded(f"the request body was not received within {BODY_TIMEOUT_S:g} s") from error
         forges.authenticate(headers, body, source.secret)
         charge(len(body))
+        # Some forges test a new hook by sending a push of the latest commit. The first deploy already has that commit,
+        # so the hook's first request must not deploy it again. A later push of the same commit is a real one.
         deployed_commit = ""
         if source.hook and not source.hook.is_confirmed:
             deployed_commit = source.hook.deployed_commit

@@ -53,6 +53,8 @@ class ForgeTransport:
         Return the body of a 2xx response, or raise `ForgeError`.
         """
         target, nodes = urlsplit(url), await self._nodes.list()
+        if (target.hostname or "").rstrip(".").endswith(".discoverd"):  # Even the lookup would reveal a service.
+            raise ForgeError(f"{target.hostname} is internal to the cluster; use the forge's public URL")
         node_addresses = {address for node in nodes for address in (node.address, external_address(node))}
         node_addresses |= _gateways()
         slots = self._team_slots.setdefault(owner, asyncio.Semaphore(TEAM_REQUESTS_MAX))

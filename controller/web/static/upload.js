@@ -29,6 +29,7 @@
     if (last?.is_done) return;
     fields.disabled = false;
     status.textContent = "";
+    if (undo && last?.code === "invalid") undo.hidden = true; // A dump that was refused has changed nothing.
     const lost = "The connection was lost. If the whole file was sent, its load may continue. Check the data before you retry.";
     dashboard.showError(last?.message ? `${last.message} ${last.hint ?? ""}` : lost, form);
   }

@@ -85,6 +85,19 @@ def one_off_jobs(host: FakeHost) -> list[Job]:
     ]
 
 
+async def test_change_that_leaves_the_app_down_ends_with_a_warning(
+    web: PageClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def report_outage(*_: object) -> str:
+        return "no web job is up\nTo see why: flynn log"
+
+    monkeypatch.setattr("controller.server.changes.kinds.single_app._serving_warning", report_outage)
+    location = await apply(web, "/processes/web/limits", memory="512M", cpu="")
+    callout = (await web.get(location)).text.partition('id="change"')[2].partition("</section>")[0]
+    assert "callout warn" in callout
+    assert "is current, but no web job is up." in callout
+
+
 async def test_only_the_changed_limit_becomes_an_override(web: PageClient, client: FullControllerClient) -> None:
     path = "/processes/web/limits"
     for form in ({"memory": "512"}, {"memory": "lots"}, {"memory": "1G", "cpu": "-1"}):

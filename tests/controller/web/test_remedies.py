@@ -40,7 +40,7 @@ def test_remedy_that_loses_data_leads_to_its_plan(templates: jinja2.Environment)
     template = templates.from_string(
         '{% from "remedies.html" import remedy_buttons with context %}{{ remedy_buttons(all) }}'
     )
-    text = template.render(all=[remedy], request=SimpleNamespace(can_run_remedy=lambda *_: True))
+    text = template.render(all=[remedy], request=SimpleNamespace(runnable_remedies=lambda remedies, _: remedies))
     assert ('href="/apps/shop/rollback-with-data?before=point"' in text, "<form" in text) == (True, False)
 
 

@@ -259,7 +259,7 @@ async def finish_change(store: Store, id: str) -> None:
 def _outcome(task: StoredTask, journal: ChangeJournal, undos: Sequence[StoredUndo]) -> ChangeOutcome:
     """Return the outcome of an ended task. `undos` are in the order of their steps."""
     if task.state == "succeeded":
-        return ChangeOutcome(build=journal.build)
+        return ChangeOutcome(build=journal.build, warning=journal.warning)
     not_run = UndoResult(notes=("A step was not undone, because the controllers kept failing",), has_failed=True)
     results = [(undo.step, undo.result or not_run) for undo in reversed(undos)]
     error = with_undo_results(_error_of(task, journal, is_undone=bool(undos)), [result for _, result in results])

@@ -18,6 +18,7 @@ from controller import tables
 from controller.model.builds import UNRELEASED_DETAIL, BuildOutcome
 from controller.model.changes import AppHold, Change, ChangeJournal, ChangeLine, DeployReport
 from controller.model.errors import DeploymentRolledBack
+from controller.model.masking import shorten_output
 from controller.server.changes.engine.caller import CallerApi
 from controller.server.changes.engine.output import ChangeOutput
 from controller.server.changes.engine.records import HAS_EFFECTS_KEY, digest, step_label
@@ -29,6 +30,7 @@ T = TypeVar("T")
 
 _JOURNAL_BYTES_PER_STEP = 8192
 """A larger journal is not saved at every step, or the bytes written would grow with the square of the steps."""
+_WARNING_CHARS_MAX = 300
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,11 @@ class ChangeRun:
         """Hold the lock of an app that this change has created, until the change ends."""
         hold = AppHold(app_ids=(app_id,), description=describe_change(self.change))
         await tables.APP_HOLDS.put(self.api.store.raw, f"{self.change.id}/{app_id}", hold)
+
+    async def set_warning(self, text: str) -> None:
+        """Record in one short line that the app does not work, although the change succeeds."""
+        self._journal = replace(self._journal, warning=shorten_output(text, _WARNING_CHARS_MAX))
+        await self.save_journal()
 
     async def set_build_outcome(self, outcome: BuildOutcome) -> None:
         self._journal = replace(self._journal, build=outcome)

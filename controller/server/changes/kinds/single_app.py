@@ -55,6 +55,8 @@ async def report_settings(run: ChangeRun, app: AppDeploy) -> None:
         text = f"v{number} is current, but {warning}" if warning else deployment_result(deployment, number)
         for line in text.splitlines():
             run.print(line)
+        if warning:
+            await run.set_warning(text.splitlines()[0])
 
 
 async def _serving_warning(run: ChangeRun, app: AppDeploy) -> str:

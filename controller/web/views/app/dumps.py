@@ -89,7 +89,9 @@ class _ClientJob:
     async def detach(self) -> None:
         """Close the connection, and leave the job running."""
         # The controller discards the input that it has not relayed when the connection closes. The job would then wait
-        # for the end of its input forever.
+        # for the end of its input forever. The protocol does not confirm that end, so this allows time to relay it.
+        # If the job reads more slowly than that, it changes nothing, because it stores the whole dump before it loads.
+        # It then remains among the app's jobs until someone stops it.
         await asyncio.sleep(_DETACH_DELAY_S)
         await self._socket.close(frames.CLOSE_SERVICE_RESTART)
 
@@ -254,8 +256,9 @@ async def _secure_current_data(request: PageRequest, resource: ResourceInfo) -> 
     try:
         if _needs_backup(resource):
             await _take_backup(request, resource.name)
-        # The time must follow the end of the backup, which is known only to the second, and precede the load.
+        # Backups and logs record whole seconds. To be clearly after the backup, the time is one second later than now.
         restorable_at = math.ceil(clock.now_s()) + 1
+        # To be clearly after that time, the load begins another second later.
         await asyncio.sleep(restorable_at + 1 - clock.now_s())
         call = PLAN_RESOURCE_RESTORE(request.app.id, resource.name, query={"at": str(restorable_at)})
         (await request.api.send(call)).check()

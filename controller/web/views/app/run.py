@@ -32,6 +32,7 @@ async def show_commands(request: PageRequest) -> Response:
     api, app = request.api, request.app
     release = await api.send(GET_CURRENT_RELEASE(app.id, query=REDACTED)) if app.release_id else None
     jobs = await api.send(LIST_JOBS(app.id, query={"all": "1"}))
+    # Of all clients, only this page's form gives a job a request ID. Builds, consoles and `flynn run` have none.
     commands = [(job, _typed_command(job)) for job in reversed(jobs) if job.request_id]
     has_code = bool(release and release.artifact_ids)
     return request.render("app/run.html", has_code=has_code, commands=commands[:COMMANDS_SHOWN_MAX])

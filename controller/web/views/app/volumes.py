@@ -78,7 +78,10 @@ async def resize_volume(request: PageRequest) -> Response:
 
 
 def _size_bytes(request: PageRequest) -> int:
-    return parse_size_bytes(request.text("size").replace(" ", ""))
+    text = request.text("size").replace(" ", "")
+    if text.isdecimal():
+        raise Invalid("the capacity needs a unit", hint=f"did you mean {text}G?")
+    return parse_size_bytes(text)
 
 
 async def _deploy(request: PageRequest, patch: ConfigPatch) -> Response:

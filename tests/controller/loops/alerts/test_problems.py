@@ -119,6 +119,9 @@ def test_failed_deploy_omits_output_and_includes_webhook_builds() -> None:
     (rollout,) = failed_deploys(apps, [failed], deliveries, [])
     (build,) = failed_deploys(apps, [], deliveries, [])
     assert rollout.id == build.id
+    (overtaken,) = failed_deploys(apps, [], deliveries, [], has_newer_attempt=True)
+    assert "retry 4" in repr(build)
+    assert "retry 4" not in repr(overtaken)
     assert "SECRET" not in repr((rollout, build))
     assert not list(failed_deploys(apps, [replace(failed, status="complete")], deliveries, []))
 

@@ -65,6 +65,7 @@ async def test_token_goes_neither_to_an_internal_address_nor_over_the_internet_u
     monkeypatch.setattr(transport, "REFUSED_NETWORKS", ("127.0.0.0/8",))
     for url, reason in (
         (connection_to(forge).url, "internal to the cluster"),
+        ("https://unknown.discoverd", "internal to the cluster"),
         ("http://git.example.test", "unencrypted"),
         ("https://user@git.example.test", "must have the form"),
         ("https://git.example.test/a?b", "must have the form"),

@@ -49,7 +49,8 @@ async def plan_first_deploy(request: ApiRequest[FirstDeploy]) -> FirstDeployPlan
     fetched = await _fetch(request, source.git)
     if request.body.source.checkout is None:
         return FirstDeployPlan(commit=fetched.commit)
-    # A project's job is not confined to this app, so a role on the app alone must not be enough to start it.
+    # Planning a project runs a job that reads the repository's compose files, and looks at the team's other apps.
+    # A role on this one app must not be enough for that.
     check_permission(request.principal, Permission.APP_CREATE, team_of(request.app))
     return await plan_new_project(request, fetched.commit, fetched.archive_digest or "")
 

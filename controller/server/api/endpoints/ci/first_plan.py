@@ -81,8 +81,9 @@ async def _plan_with_approval(
             raise
         return replace(plan, denial=error.to_body()), None
 
-    # The request names every service that is to be public, so a proposed URL is declined.
-    # The change compares the digest of the plan with that URL all the same.
+    # If no service is public, the planner proposes a URL for one. The user has left its field empty, which declines it.
+    # The deploy first plans with that proposal, and accepts an approval only if it has the digest of that plan.
+    # So the approval has that digest, and says separately that the proposal is declined.
     proposal = project.translation.proposal
     proposed_project = await planner.plan(proposal) if proposal else project
     return plan, Approval(
