@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 
 from controller.model.apps import App
 from controller.model.compose import apps_of_project
 from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.history import GET_HISTORY
+from controller.model.history import AppTimeline, EntryKind
 from controller.model.projects import deployed_project, is_source_app
-from controller.model.resources import format_time
+from controller.model.resources import RETENTION_S, format_time
 from controller.web.pages import PageRequest
 from discovery import clock
 from discovery.wire.errors import Invalid
@@ -34,6 +37,19 @@ async def service_apps(request: PageRequest) -> list[App]:
         return [request.app]
     members = apps_of_project(await request.api.send(LIST_APPS()), project)
     return [app for app in members if app.team_id == request.app.team_id and not (app.fork or is_source_app(app))]
+
+
+async def load_timelines(request: PageRequest) -> dict[str, AppTimeline]:
+    """Return the history of the page's app by its name. For a project's source app, return those of its services."""
+    apps = await service_apps(request) if is_source_app(request.app) else [request.app]
+    return {app.name: await request.api.send(GET_HISTORY(app.id)) for app in apps}
+
+
+def undoable_switch_at(timelines: Iterable[AppTimeline]) -> float:
+    """Return the time of the last switch to other data, or 0 if the data that it replaced is no longer kept."""
+    events = (event for timeline in timelines for event in timeline.events)
+    switched_at = max((event.at for event in events if event.kind == EntryKind.ROLLBACK), default=0)
+    return switched_at if clock.now_s() - switched_at < RETENTION_S else 0
 
 
 def parse_past_time(text: str) -> float:

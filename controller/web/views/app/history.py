@@ -16,16 +16,14 @@ from controller.model.changes import Change
 from controller.model.endpoints.apps import LIST_APP_STATUSES
 from controller.model.endpoints.changes import GET_CHANGE
 from controller.model.endpoints.forks import CREATE_FORK, GET_FORK, PLAN_FORK
-from controller.model.endpoints.history import GET_HISTORY
 from controller.model.forks import FORK_KIND, FORK_USERNAME, NewFork
 from controller.model.history import AppTimeline, EntryKind, TimelineEvent, TimeSpan, nearest_times
 from controller.model.names import parse_app_name
 from controller.model.permissions import Permission
-from controller.model.projects import is_source_app
 from controller.model.resources import RETENTION_S
 from controller.web.changes import output_of, stream_change
 from controller.web.pages import PageGroup, PageRequest, fill_path
-from controller.web.recovery import parse_past_time, service_apps
+from controller.web.recovery import load_timelines, parse_past_time, undoable_switch_at
 from discovery import clock
 from discovery.wire.errors import Forbidden, NotFound
 
@@ -123,16 +121,14 @@ def chart_of(timeline: AppTimeline, now_at: float) -> HistoryChart:
 @pages.add("GET", "/apps/{app}/history", Permission.RESOURCE_LIST)
 async def show_history(request: PageRequest) -> Response:
     """The page is not live, because the spans are expensive to compute."""
-    apps = await service_apps(request) if is_source_app(request.app) else [request.app]
-    timeline = merged({app.name: await request.api.send(GET_HISTORY(app.id)) for app in apps})
+    timeline = merged(await load_timelines(request))
     rows = rows_of(timeline)
-    switched_at = max((event.at for event in timeline.events if event.kind == EntryKind.ROLLBACK), default=0)
     return request.render(
         "app/history.html",
         chart=chart_of(timeline, clock.now_s()),
         spans=timeline.spans,
         rows=rows[: None if "all" in request.http.query else ROWS_SHOWN_MAX],
-        switched_at=switched_at if clock.now_s() - switched_at < RETENTION_S else 0,
+        switched_at=undoable_switch_at([timeline]),
         event_count=len(timeline.events),
         has_more_rows=len(rows) > ROWS_SHOWN_MAX and "all" not in request.http.query,
     )

@@ -23,7 +23,14 @@ from controller.model.restore_points import DataRollbackPlan, NewDataRollback
 from controller.model.volume_backups import NewVolumeRestore
 from controller.web.changes import follow_change
 from controller.web.pages import PageGroup, PageRequest, fill_path
-from controller.web.recovery import check_confirmation, confirmation_name, parse_past_time, service_apps
+from controller.web.recovery import (
+    check_confirmation,
+    confirmation_name,
+    load_timelines,
+    parse_past_time,
+    service_apps,
+    undoable_switch_at,
+)
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 
 pages = PageGroup()
@@ -32,12 +39,11 @@ pages = PageGroup()
 @pages.add("GET", "/apps/{app}/rollback-with-data", Permission.RESOURCE_ATTACH)
 async def show_rollback(request: PageRequest) -> Response:
     """Show the plan of a rollback, or with `?undo` that of the undo of the last rollback or restore."""
-    undo = NewDataRollback(is_undo=True)
     if request.http.query_flag("undo"):
-        return _render_plan(request, "app/rollback.html", await _plan(request, undo), is_undo=True, switched_at=0)
+        undo_plan = await _plan(request, NewDataRollback(is_undo=True))
+        return _render_plan(request, "app/rollback.html", undo_plan, is_undo=True, switched_at=0)
     plan = await _plan(request, NewDataRollback(before=request.http.query.get("before", "")))
-    undo_plan = await _plan(request, undo)
-    switched_at = undo_plan.databases[0].since_at if isinstance(undo_plan, DataRollbackPlan) else 0
+    switched_at = undoable_switch_at((await load_timelines(request)).values())
     return _render_plan(request, "app/rollback.html", plan, is_undo=False, switched_at=switched_at)
 
 
