@@ -22,8 +22,11 @@ def chromium_in(lab: Lab, directory: Path) -> Path:
 
     Chromium aborts its requests whenever an address changes, and concurrent tests change those of the host.
     """
+    machine = lab.add()
+    # The machine's link-local IPv6 address would appear a second or two later, which is such a change too.
+    machine.run("sysctl", "-w", "net.ipv6.conf.all.disable_ipv6=1")
     program = directory / "chromium"
-    program.write_text(f'#!/bin/sh\nexec nsenter --net=/run/netns/{lab.add().link} {CHROMIUM} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec nsenter --net=/run/netns/{machine.link} {CHROMIUM} "$@"\n')
     program.chmod(0o755)
     return program
 
