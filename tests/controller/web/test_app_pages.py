@@ -89,6 +89,7 @@ async def test_edit_variables_beside_another_user_then_roll_back_and_scale(
     await page.get_by_label("Roll back to v2").click()
     await expect(page.locator("#confirm")).to_contain_text("set OLD, unset TEXT")
     await page.locator("#confirm-yes").click()
+    await page.get_by_role("link", name="Continue").click()
     await expect(page.locator("#release-5")).to_contain_text("Rollback to v2")
     assert await deployed_env(client) == before
 

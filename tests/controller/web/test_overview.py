@@ -51,7 +51,7 @@ async def test_overview_follows_the_cluster(
     condition = Condition("app-failing", "<script>It</script> fails.", "See `flynn log`.", app="shop")
     await controller.store.raw.put(PROBLEMS.key("test"), msgspec.json.encode([condition]))
     await page.evaluate(SET_HIDDEN, False)
-    await expect(page.locator("#problems")).to_contain_text("<script>It</script> fails.See flynn log.")
+    await expect(page.locator("#problems")).to_contain_text("<script>It</script> fails. View logs See flynn log.")
     await expect(page.locator("#app-shop .num")).to_have_text(["1,200", "5%", "25%", "64 MiB"])
     await page.set_viewport_size({"width": 390, "height": 844})
     await assert_accessible(page)

@@ -49,7 +49,7 @@ REFUSED = {
         remove_certificate remove_shared_certificate drain_node check_caller_permission retry_attempt cancel_attempt
         approve_attempt move_route""",
     "needs a server that this test lacks": """create_join_token upload_build get_install_commands get_client_file
-        stream_access_log set_forge remove_forge list_repositories list_branches plan_first_deploy""",
+        stream_access_log set_forge remove_forge list_repositories list_branches plan_first_deploy plan_runtimes""",
 }
 """By reason, the handlers that refuse their request. None has a field that can grow, except for `PARSED_ONLY`."""
 
