@@ -317,7 +317,8 @@ class ResourceManager:
             described = [await self._with_start_error(appliance, member) for member in members]
             resources = self._named_resources(inventory, appliance)
             problems += appliance_problems(appliance, described, status, resources)
-            if image := self._informers.of(tables.APPLIANCE_IMAGES).get(appliance_image(appliance)):
+            # An unreadable record of an image has its own problem, and must not stop the servers that use the image.
+            if image := self._informers.of(tables.APPLIANCE_IMAGES).last_known.get(appliance_image(appliance)):
                 problems += image_problems(appliance, image, resources)
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):
             message = f"The server {appliance.name} keeps the database {min(unrecorded)}, which has no resource record."
