@@ -60,10 +60,10 @@ PARTS = (
     SuitePart("campaign", "campaign", stall_timeout_s=4 * 3600 + 600),
     SuitePart("production", "slow", ("production/*",), budget_min=80),
     SuitePart("vm", "slow", ("vm/*",), budget_min=45),
-    SuitePart("lab", "slow", ("lab/*",), budget_min=70),
+    SuitePart("lab", "slow", ("lab/*",), budget_min=80),
     # Each process of this part installs a node, which all of its files then copy.
     SuitePart("single-node", "slow", ("e2e/*",), budget_min=100, batch_s=400),
-    SuitePart("components", "slow", budget_min=100),
+    SuitePart("components", "slow", budget_min=105),
     SuitePart("timing", "timing", budget_min=4, batch_s=600, runs_alone=True, stall_timeout_s=900),
     SuitePart("isolation", "integration", ISOLATION_FILES, budget_min=10, stall_timeout_s=900),
     SuitePart("integration", "integration", budget_min=30, stall_timeout_s=1800),
